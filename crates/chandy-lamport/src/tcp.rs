@@ -39,9 +39,11 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! Beyond loopback, the processes need credentials, which the command `cluster-credentials` issues.
+//! Enable the feature `tls`, and set [`Config::security`] to [`Security::from_env`].
+//!
 //! # Limits
 //!
-//! - The connections are neither encrypted nor authenticated, so use a trusted network.
 //! - An encoded message has at most [`MESSAGE_MAX`] bytes. The state must fit in memory twice,
 //!   and the process waits while its part of a snapshot is written.
 //! - A process buffers 1,024 messages of any length. Beyond that and the sockets' buffers, senders
@@ -79,6 +81,9 @@ pub use config::Config;
 pub use error::Error;
 use links::{Arrival, Links};
 use parts::{LocalPart, Parts};
+pub use tcp_mesh::Security;
+#[cfg(feature = "tls")]
+pub use tcp_mesh::tls::Tls;
 
 /// Maximum length of an encoded message: 1 MiB.
 pub const MESSAGE_MAX: usize = 1 << 20;
@@ -157,17 +162,19 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
     ///
     /// # Errors
     ///
-    /// If a process does not connect in time or has other settings, if the storage fails, or if the
-    /// processes have no snapshot in common although one was complete.
+    /// If `listener` needs credentials, if a process does not connect in time or has other
+    /// settings, if the storage fails, or if the processes have no snapshot in common although one
+    /// was complete.
     pub fn connect(
         config: &Config,
         listener: TcpListener,
         storage: impl Storage<Error: core::error::Error + Send + Sync> + Send + 'static,
     ) -> Result<(Self, Option<T>), Error> {
         config.validate()?;
+        let port = config.security.adopt(listener)?;
         let parts = Parts::open(config, storage)?;
         // This closes the listener, so a process that connects again waits until this one does too.
-        let agreed = handshake::connect(config, listener, parts.inventory()?)?;
+        let agreed = handshake::connect(config, port, parts.inventory()?)?;
         let links = Links::start(config, agreed.inputs, agreed.outputs)?;
         let restored = Some(agreed.snapshot).filter(|id| *id != parts::BEGINNING);
         let (state, in_flight) = match restored {

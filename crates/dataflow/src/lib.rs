@@ -59,5 +59,9 @@ pub use runtime::{Continuous, Durable, DurableReport, Replicated, ReplicatedRepo
 #[cfg(any(feature = "threads", feature = "micro-batch"))]
 pub use runtime::{Ended, Stopper};
 pub use runtime::{Local, LocalOutcome};
+#[cfg(any(feature = "processes", feature = "tcp"))]
+pub use tcp_mesh::Security;
+#[cfg(feature = "tls")]
+pub use tcp_mesh::tls::Tls;
 pub use time::Time;
 pub use time::timing::{Timing, TimingCounters};

@@ -9,8 +9,6 @@ mod balance;
 #[cfg(feature = "threads")]
 mod channel;
 #[cfg(feature = "processes")]
-mod cipher;
-#[cfg(feature = "processes")]
 mod connection;
 #[cfg(feature = "threads")]
 mod continuous;

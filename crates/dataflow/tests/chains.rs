@@ -375,6 +375,7 @@ fn on_processes(count: u64) {
                 addresses: addresses.clone(),
                 own,
                 run,
+                security: dataflow::Security::default(),
             };
             processes
                 .run(job, storage.clone(), &Stopper::default())

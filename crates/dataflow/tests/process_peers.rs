@@ -3,15 +3,16 @@
 use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
-use std::{fs, slice, thread};
+use std::path::Path;
+use std::{slice, thread};
 
 use chandy_lamport::internal::frame;
 use chandy_lamport::{Directory, Envelope, KeyGroups, MemoryStorage, SnapshotId, Storage};
 use dataflow::{
-    Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError, Windows,
+    Generator, Job, MemoryOutput, Processes, Program, Report, Security, Stopper, TaskError, Tls,
+    Windows,
 };
-use mutual_tls::Authority;
+use test_support::{SECOND_ADDRESS, run_with_second_address};
 
 use crate::oracle::{lines, write_debug_line};
 use crate::processes::{process, two_addresses};
@@ -70,67 +71,42 @@ fn run_both(
     })
 }
 
-/// Writes credentials for `host` that `issuer` signs and that trust `trusted`.
-fn credentials(directory: &Path, issuer: &Authority, trusted: &Authority, host: &str) -> PathBuf {
-    let directory = tempfile::tempdir_in(directory).unwrap().keep();
-    let issued = issuer.issue("process", &[host.into()]).unwrap();
-    fs::write(directory.join("ca.crt"), trusted.certificate_pem().unwrap()).unwrap();
-    fs::write(directory.join("tls.crt"), issued.certificate).unwrap();
-    fs::write(directory.join("tls.key"), issued.key).unwrap();
-    directory
+pub(crate) fn issue(directory: &Path) -> Security {
+    tcp_mesh::issue_credentials(directory).unwrap();
+    Security::Tls(Tls::from_directory(directory).unwrap())
 }
 
 #[test]
-fn processes_need_valid_certificates() {
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), two_addresses());
-    let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).unwrap());
-    let issue = |issuer, host: &str| credentials(directory.path(), issuer, &ours, host);
-    let host = addresses[0].ip().to_string();
-    let (valid, foreign) = (issue(&ours, &host), issue(&other, &host));
-    let misnamed = issue(&ours, "elsewhere.invalid");
-    let output = MemoryOutput::default();
-    let run = |credentials: [Option<&PathBuf>; 2]| {
-        run_both(|own, stopper| {
-            let storage = Directory::open(&directory.path().join("snapshots")).unwrap();
-            let (process, job) = (process(&addresses, own), job(&output));
-            match credentials[own] {
-                Some(credentials) => process.run_with_tls(&job, storage, stopper, credentials),
-                None => process.run(&job, storage, stopper),
+fn processes_on_a_second_address_need_the_same_credentials() {
+    run_with_second_address(|| {
+        let directory = tempfile::tempdir().unwrap();
+        let addresses =
+            [7000, 7001].map(|port| SocketAddr::new(SECOND_ADDRESS.parse().unwrap(), port));
+        let [ours, other] = ["ours", "other"].map(|name| issue(&directory.path().join(name)));
+        let output = MemoryOutput::default();
+        let run = |own, security: &Security, stopper: &Stopper| {
+            let process = Processes {
+                security: security.clone(),
+                ..process(&addresses, own)
+            };
+            process.run(&job(&output), MemoryStorage::default(), stopper)
+        };
+        let refusal = cause(run(0, &Security::Loopback, &Stopper::default()));
+        assert!(refusal.contains("`cluster-credentials "), "{refusal}");
+
+        let results = run_both(|own, stopper| {
+            if own == 1 {
+                let mut stranger = send_to(addresses[0], b"flow/3\r\n");
+                let answer = stranger.read_exact(&mut [0; 8]);
+                assert!(answer.is_err(), "a process without TLS was greeted");
+                let refusal = cause(run(1, &other, stopper));
+                assert!(refusal.contains("of another cluster"), "{refusal}");
             }
-        })
-    };
-    for credentials in [[Some(&valid), None], [None, Some(&valid)]] {
-        for cause in run(credentials).map(cause) {
-            assert!(
-                cause.contains("only one of the two processes uses TLS"),
-                "{cause}"
-            );
-        }
-    }
-    let [leader, _] = run([Some(&valid), Some(&foreign)]).map(cause);
-    assert!(leader.contains("UnknownIssuer"), "{leader}");
-    for (leader, reason) in [
-        (&foreign, "UnknownIssuer"),
-        (&misnamed, "not valid for name"),
-    ] {
-        let [_, follower] = run([Some(leader), Some(&valid)]).map(cause);
-        assert!(follower.contains(reason), "{follower}");
-    }
-    assert_eq!(output.bytes(), b"");
-
-    for result in run([Some(&valid); 2]) {
-        result.unwrap();
-    }
-    assert_complete(&output);
-}
-
-#[test]
-fn missing_credentials_are_named() {
-    let (directory, job) = (tempfile::tempdir().unwrap(), job(&MemoryOutput::default()));
-    let (storage, stopper) = (MemoryStorage::default(), Stopper::default());
-    let result =
-        process(&two_addresses(), 0).run_with_tls(&job, storage, &stopper, directory.path());
-    assert!(cause(result).contains("ca.crt"));
+            run(own, &ours, stopper)
+        });
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
+        assert_complete(&output);
+    });
 }
 
 #[test]
@@ -199,9 +175,7 @@ fn handshake_has_the_bytes_of_its_version() {
 fn health_checks_and_other_strangers_are_ignored() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = two_addresses();
-    let authority = Authority::new("ours").unwrap();
-    let host = addresses[0].ip().to_string();
-    let credentials = credentials(directory.path(), &authority, &authority, &host);
+    let security = issue(directory.path());
     let output = MemoryOutput::default();
     let results = run_both(|own, stopper| {
         let mut open = Vec::new();
@@ -209,12 +183,15 @@ fn health_checks_and_other_strangers_are_ignored() {
             drop(send_to(addresses[0], b""));
             open.extend((0..10).map(|_| send_to(addresses[0], b"")));
             open.push(send_to(addresses[0], b"GET / HTTP/1.1\r\n\r\n"));
-            let mut stalled = send_to(addresses[0], b"flow/3s\n");
-            expect_bytes(&mut stalled, b"flow/3s\n");
-            open.push(stalled);
+            // The start of a TLS record.
+            open.push(send_to(addresses[0], b"\x16\x03\x01"));
         }
         let storage = MemoryStorage::default();
-        process(&addresses, own).run_with_tls(&job(&output), storage, stopper, &credentials)
+        let process = Processes {
+            security: security.clone(),
+            ..process(&addresses, own)
+        };
+        process.run(&job(&output), storage, stopper)
     });
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_complete(&output);

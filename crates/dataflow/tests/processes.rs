@@ -67,6 +67,7 @@ pub(crate) fn process(addresses: &[SocketAddr], own: usize) -> Processes {
         addresses: addresses.into(),
         own,
         run: 1,
+        security: dataflow::Security::default(),
     }
 }
 
@@ -94,6 +95,7 @@ fn run(
                 addresses: addresses.clone(),
                 own,
                 run,
+                security: dataflow::Security::default(),
             };
             let (job, stopper) = (&jobs[own], &stoppers[own]);
             let storage = Directory::open(&outputs.path("snapshots")).expect("a directory");

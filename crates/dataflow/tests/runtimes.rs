@@ -84,6 +84,7 @@ pub(crate) fn run_processes(
             addresses: addresses.clone(),
             own,
             run: 1,
+            security: dataflow::Security::default(),
         };
         process.run(job, storage.clone(), stopper).err()
     };

@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use chandy_lamport::Directory;
 use dataflow::{
-    Continuous, Ended, FileOutput, Generator, Job, Output, Source, Stopper, TcpLines, TcpOutput,
+    Continuous, Ended, FileOutput, Generator, Job, Output, Security, Source, Stopper, TcpLines,
+    TcpOutput,
 };
 use tempfile::TempDir;
+use test_support::{SECOND_ADDRESS, assert_private, run_with_second_address};
 
 use crate::oracle::program;
+use crate::process_peers::issue;
 
 const NUMBERS: u64 = 200_000;
 
@@ -26,7 +29,10 @@ fn sender(to: SocketAddr) -> Job {
     let program = program();
     program
         .source("numbers", 1, 64, |_| Generator::new(0, 1, NUMBERS, |n| n))
-        .sink(move |_| TcpOutput::new(to), write_display_line);
+        .sink(
+            move |_| TcpOutput::new(to, &Security::Loopback),
+            write_display_line,
+        );
     program.job()
 }
 
@@ -39,7 +45,8 @@ fn receiver(listener: &TcpListener, directory: &Path, plain: bool) -> Job {
     program
         .source("lines", 1, 64, move |_| {
             let listener = listener.try_clone().unwrap();
-            let lines = TcpLines::new(listener, &directory.join("log")).expect("a log");
+            let lines = TcpLines::new(listener, &directory.join("log"), &Security::Loopback)
+                .expect("a log");
             if plain { lines.plain() } else { lines }
         })
         .sink(move |_| FileOutput::new(&output), write_display_line);
@@ -159,7 +166,12 @@ impl Receiver {
 
     fn lines(&self) -> TcpLines {
         let listener = self.listener.try_clone().unwrap();
-        TcpLines::new(listener, &self.directory.path().join("log")).unwrap()
+        TcpLines::new(
+            listener,
+            &self.directory.path().join("log"),
+            &Security::Loopback,
+        )
+        .unwrap()
     }
 
     fn address(&self) -> SocketAddr {
@@ -184,7 +196,7 @@ fn half_open_connection_does_not_block_senders() {
     let pieces = Receiver::new();
     let _gone = pieces.connect(&[0; 5]);
     thread::scope(|scope| {
-        let mut output = TcpOutput::new(pieces.address());
+        let mut output = TcpOutput::new(pieces.address(), &Security::Loopback);
         let sent = scope.spawn(move || output.write_at(0, b"one\n"));
         assert_eq!(read(&mut pieces.lines(), 1), ["one"]);
         sent.join().expect("no panic").unwrap();
@@ -226,7 +238,7 @@ fn tcp_source_never_replaces_lines_that_it_has_delivered() {
             }
             all
         });
-        let output = || TcpOutput::new(receiver.address());
+        let output = || TcpOutput::new(receiver.address(), &Security::Loopback);
         output().truncate(0).unwrap();
         output().write_at(0, b"one\ntwo\n").unwrap();
         while count.load(Ordering::Acquire) < 2 {
@@ -246,5 +258,46 @@ fn tcp_source_never_replaces_lines_that_it_has_delivered() {
         }
         done.store(true, Ordering::Release);
         assert_eq!(reader.join().expect("no panic"), ["one", "two", "three"]);
+    });
+}
+
+#[test]
+fn second_address_takes_lines_only_with_the_credentials() {
+    run_with_second_address(|| {
+        let directory = TempDir::new().unwrap();
+        let log = directory.path().join("state/log");
+        let address = SocketAddr::new(SECOND_ADDRESS.parse().unwrap(), 7000);
+        let listen = |security| TcpLines::new(TcpListener::bind(address)?, &log, security);
+        let refusal = listen(&Security::Loopback).unwrap_err().to_string();
+        assert!(refusal.contains("`cluster-credentials "), "{refusal}");
+
+        let [ours, other] = ["ours", "other"].map(|name| issue(&directory.path().join(name)));
+        let mut source = listen(&ours).unwrap();
+        let mut lines = Vec::new();
+        thread::scope(|scope| {
+            let senders = scope.spawn(|| {
+                let mut stranger = TcpStream::connect(address).unwrap();
+                stranger
+                    .write_all(b"\0\0\0\0\0\0\0\0\x02\0\0\0x\n")
+                    .unwrap();
+                // The connection is closed or reset.
+                _ = stranger.read_to_end(&mut Vec::new());
+                for security in [&Security::Loopback, &other] {
+                    let error = TcpOutput::new(address, security)
+                        .write_at(0, b"y\n")
+                        .unwrap_err();
+                    assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied);
+                }
+                TcpOutput::new(address, &ours)
+                    .write_at(0, b"ours\n")
+                    .unwrap();
+            });
+            while !senders.is_finished() {
+                source.read(&mut lines, 10).unwrap();
+            }
+        });
+        source.read(&mut lines, 10).unwrap();
+        assert_eq!(lines, ["ours"]);
+        assert_private(log.parent().unwrap());
     });
 }

@@ -49,7 +49,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens or creates a data directory. The application may keep its own files in it, too.
+    /// Opens a data directory, or creates it for this user alone. The application may keep its own
+    /// files in it, too.
     ///
     /// # Errors
     ///
@@ -57,6 +58,7 @@ impl DataDir {
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let open = |path: PathBuf| {
             let log = path.join("log");
+            durable_files::create_dir_all(&path)?;
             durable_files::create_dir_all(&log)?;
             durable_files::create_dir_all(&path.join("snapshots"))?;
             match DirLock::try_acquire(&log, LOCK_FILE) {

@@ -30,8 +30,6 @@ mod state_machine;
 mod status;
 #[cfg(feature = "tokio")]
 mod tcp;
-#[cfg(feature = "tls")]
-pub mod tls;
 
 pub use config::Config;
 pub use disk::DataDir;
@@ -46,6 +44,14 @@ pub use state_machine::{
 pub use status::{Follower, Health, Leadership, Status};
 #[cfg(feature = "tokio")]
 pub use tcp::{Client, Tcp};
+#[cfg(feature = "tokio")]
+pub use tcp_mesh::Security;
+
+/// The credentials for [`Security::Tls`].
+#[cfg(feature = "tokio")]
+pub mod tls {
+    pub use tcp_mesh::tls::Tls;
+}
 
 /// The ID of a Raft group. Any number is valid, but the ID of a deleted group cannot be reused.
 pub type GroupId = u64;

@@ -21,7 +21,6 @@ use crate::disk::Disk;
 use crate::error::prefix_error_with;
 use crate::host::request::{Operation, Proposal};
 use crate::host::{Host, Start};
-use crate::internal::random;
 use crate::replica::{SnapshotStore, validate_command};
 use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup};
 pub(crate) use event_loop::Responder;
@@ -169,7 +168,8 @@ impl<M: StateMachine> Node<M> {
         let run = move || {
             let (disk, transport): (Arc<dyn Disk>, _) = (Arc::new(disk), Box::new(transport));
             let start = move || {
-                let host = Host::open_with(start, config.clone(), disk.clone(), random()?, open)?;
+                let seed = getrandom::u64().map_err(io::Error::from)?;
+                let host = Host::open_with(start, config.clone(), disk.clone(), seed, open)?;
                 let runtime = Executor::new(shared)?;
                 let event_loop = runtime
                     .block_on(async { EventLoop::new(config, host, disk, transport, inbox) })?;
@@ -242,7 +242,8 @@ impl<M: StateMachine> Node<M> {
                 group: id,
                 reserve_bytes,
             };
-            let import = |mut file| backup::import(disk, id, random()?, reserve_bytes, &mut file);
+            let import =
+                |mut file| backup::import(disk, id, getrandom::u64()?, reserve_bytes, &mut file);
             let imported = File::open(&path).and_then(import);
             let imported = Some(imported.map_err(prefix_error_with(path.display()))?);
             Ok(ImportGuard { imported, store })

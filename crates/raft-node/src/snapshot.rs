@@ -208,8 +208,11 @@ impl<'a> SnapshotReader<'a> {
             }
             let path = directory.join(name);
             if is_file {
-                let mut file =
-                    File::create_new(&path).map_err(prefix_error_with(path.display()))?;
+                let mut file = durable_files::private_options()
+                    .write(true)
+                    .create_new(true)
+                    .open(&path)
+                    .map_err(prefix_error_with(path.display()))?;
                 self.copy_field(&mut file)?;
                 file.sync_all()?;
             } else {

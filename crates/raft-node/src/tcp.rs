@@ -9,19 +9,22 @@ use std::fmt::Display;
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use tcp_mesh::Security;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::error::prefix_error_with;
-use crate::tls::Tls;
 use crate::{Inbox, Transport};
 pub use client::Client;
 use stream::{Connection, Role, write_frames};
 
 /// Maximum number of unsent bytes for one peer.
 const QUEUE_BYTES: usize = 256 << 20;
+
+/// A peer may be down for this long without a warning, because restarts are routine.
+const RESTART_TIME: Duration = Duration::from_secs(10);
 
 /// A queued packet, with the share of the queue's capacity that it holds.
 type Queued = (Vec<u8>, OwnedSemaphorePermit);
@@ -31,7 +34,7 @@ type Queued = (Vec<u8>, OwnedSemaphorePermit);
 pub struct Tcp {
     listener: TcpListener,
     address: SocketAddr,
-    tls: Option<Tls>,
+    security: Security,
     cluster: Arc<str>,
     /// Dropping these ends all connections.
     tasks: JoinSet<()>,
@@ -39,20 +42,27 @@ pub struct Tcp {
 }
 
 impl Tcp {
-    /// Listens for peers and [clients](Client). Without `tls`, anyone who can reach the port can
-    /// read and change all data.
+    /// Listens for peers and [clients](Client). `security` is a [`Security`], or an optional
+    /// [`Tls`](crate::tls::Tls).
     ///
     /// # Errors
     ///
-    /// If the address is invalid or in use.
-    pub fn bind(address: impl ToSocketAddrs + Display, tls: Option<Tls>) -> io::Result<Self> {
-        let listener = TcpListener::bind(&address)
+    /// If the address is invalid or in use, or if it is not a loopback address and there are no
+    /// credentials.
+    pub fn bind(
+        address: impl ToSocketAddrs + Display,
+        security: impl Into<Security>,
+    ) -> io::Result<Self> {
+        let security = security.into();
+        let listener = security
+            .resolve(&address)
+            .and_then(|addresses| TcpListener::bind(&addresses[..]))
             .map_err(prefix_error_with(format!("cannot listen on {address}")))?;
         listener.set_nonblocking(true)?;
         Ok(Self {
             address: listener.local_addr()?,
             listener,
-            tls,
+            security,
             cluster: Arc::default(),
             tasks: JoinSet::new(),
             queues: BTreeMap::new(),
@@ -70,7 +80,7 @@ impl Transport for Tcp {
         let listener = self.listener.try_clone()?.try_into()?;
         self.cluster = inbox.cluster.clone();
         self.tasks
-            .spawn(listener::accept(listener, self.tls.clone(), inbox));
+            .spawn(listener::accept(listener, self.security.clone(), inbox));
         Ok(())
     }
 
@@ -89,7 +99,7 @@ impl Transport for Tcp {
             );
             self.tasks.spawn(send_packets(
                 address.to_owned(),
-                self.tls.clone(),
+                self.security.clone(),
                 self.cluster.clone(),
                 packets,
             ));
@@ -116,17 +126,19 @@ impl Drop for Tcp {
 /// used.
 async fn send_packets(
     address: String,
-    tls: Option<Tls>,
+    security: Security,
     cluster: Arc<str>,
     mut packets: mpsc::UnboundedReceiver<Queued>,
 ) {
     let mut reported = None;
+    let mut failing_since = None;
     while let Ok(Some((first, _))) =
         tokio::time::timeout(Duration::from_secs(60), packets.recv()).await
     {
-        match Connection::open(&address, tls.as_ref(), &cluster, Role::Peer).await {
+        match Connection::open(&address, &security, &cluster, Role::Peer).await {
             Ok(Connection { mut reader, writer }) => {
                 reported = None;
+                failing_since = None;
                 // The peer sends nothing on this connection, so a read completes only when it
                 // closes.
                 tokio::select! {
@@ -134,10 +146,15 @@ async fn send_packets(
                     _ = reader.next() => {}
                 }
             }
-            Err(error) if reported.replace(error.kind()) != Some(error.kind()) => {
-                log::warn!("cannot connect to {error}");
+            Err(error) => {
+                use io::ErrorKind::{ConnectionRefused, ConnectionReset};
+                let is_down = matches!(error.kind(), ConnectionRefused | ConnectionReset);
+                let since = *failing_since.get_or_insert_with(Instant::now);
+                let may_be_restarting = is_down && since.elapsed() < RESTART_TIME;
+                if !may_be_restarting && reported.replace(error.kind()) != Some(error.kind()) {
+                    log::warn!("cannot connect to {error}");
+                }
             }
-            Err(_) => {}
         }
         while packets.try_recv().is_ok() {}
     }

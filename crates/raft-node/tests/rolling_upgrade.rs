@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::{fs, process, thread};
 
 use tempfile::TempDir;
-use test_support::require;
+use test_support::{openssl_credentials, require};
 
 use clients::Clients;
 use programs::Release::{New, Old};
@@ -159,7 +159,16 @@ impl Drop for Cluster {
 fn long_rolling_upgrade_is_linearizable_and_loses_nothing() {
     require!("git-history", programs::find_history());
     programs::build();
-    let mut cluster = Cluster::new();
+    upgrade(Cluster::new());
+
+    require!(program "openssl");
+    let with_tls = Cluster::new();
+    let (host, _) = with_tls.addresses[0].rsplit_once(':').unwrap();
+    openssl_credentials(with_tls.directory.path(), &format!("IP:{host}"));
+    upgrade(with_tls);
+}
+
+fn upgrade(mut cluster: Cluster) {
     (1..=3).for_each(|node| cluster.start(node, Old));
     cluster.ask_groups(1, "create", &cluster.addresses[..3].join(" "));
     let clients = Clients::start(&cluster.addresses, cluster.directory.path());

@@ -7,13 +7,14 @@ use std::time::Duration;
 use std::{fs, io};
 
 use durable_files::FileLock;
-use mutual_tls::Authority;
+use raft_node::Security;
 use raft_node::tls::Tls;
 use raft_node::{
     Client, Config, Context, DataDir, Inbox, Node, NodeError, SnapshotReader, SnapshotWriter,
     StateMachine, Tcp, Transport, VALUE_MAX,
 };
 use tempfile::TempDir;
+use test_support::{SECOND_ADDRESS, assert_private, run_with_second_address};
 use tokio::task::JoinSet;
 
 use crate::sim::assert_error;
@@ -101,26 +102,10 @@ async fn cluster(
     (nodes, members)
 }
 
-/// Creates a new CA, and writes its certificate and an endpoint's certificate and key to
-/// `directory`.
-fn write_credentials(directory: &Path) -> [PathBuf; 3] {
-    let authority = Authority::new("test CA").unwrap();
-    let own = authority.issue("test", &["127.0.0.1".into()]).unwrap();
-    let paths = ["ca", "certificate", "key"].map(|name| directory.join(name));
-    let contents = [
-        authority.certificate_pem().unwrap(),
-        own.certificate,
-        own.key,
-    ];
-    for (path, text) in paths.iter().zip(contents) {
-        fs::write(path, text).unwrap();
-    }
-    paths
-}
-
 fn credentials(directory: &TempDir) -> Tls {
-    let [authority, certificate, key] = write_credentials(directory.path());
-    Tls::from_pem(&authority, &certificate, &key).unwrap()
+    let directory = directory.path().join("credentials");
+    tcp_mesh::issue_credentials(&directory).unwrap();
+    Tls::from_directory(&directory).unwrap()
 }
 
 #[tokio::test]
@@ -131,8 +116,9 @@ async fn node_and_client_pick_up_renewed_certificates_without_a_restart() {
     let client = || Client::<Counter>::new("test", members.values(), Some(of_client.clone()));
     let stranger = client().with_retry_timeout(Duration::ZERO);
     assert_error(stranger.query(1, &String::new()).await, "certificate");
-    for path in write_credentials(root.path()) {
-        fs::copy(&path, theirs.path().join(path.file_name().unwrap())).unwrap();
+    for name in ["ca.crt", "tls.crt", "tls.key"] {
+        let file = Path::new("credentials").join(name);
+        fs::copy(theirs.path().join(&file), root.path().join(&file)).unwrap();
     }
     assert_eq!(client().propose(1, &String::new()).await, Ok(1));
 }
@@ -186,6 +172,42 @@ async fn wrong_tls_or_cluster_name_is_refused_with_the_cause() {
         assert_error(client.query(1, &String::new()).await, cause);
     }
     assert_error(DataDir::open(root.path().join("1")), "another node");
+}
+
+#[test]
+fn second_address_needs_credentials_and_state_is_private() {
+    #[tokio::main(flavor = "current_thread")]
+    async fn check() {
+        let address = format!("{SECOND_ADDRESS}:7000");
+        for address in [&address, "0.0.0.0:7000"] {
+            assert_error(Tcp::bind(address, None), "`cluster-credentials ");
+        }
+        let [root, theirs] = [(); 2].map(|()| TempDir::new().unwrap());
+        let ours = Security::Tls(credentials(&root));
+        let transport = Tcp::bind(&address, ours.clone()).unwrap();
+        let node = start(root.path(), 1, &address, transport).await;
+        let members = BTreeMap::from([(1, address.clone())]);
+        let group = node.create_group(1, &members).await.unwrap();
+        for (security, cause) in [
+            (Security::Loopback, "`cluster-credentials "),
+            (Security::Insecure, "only one side uses TLS"),
+            (Security::Tls(credentials(&theirs)), "of another cluster"),
+        ] {
+            let client = Client::<Counter>::new("test", [&address], security);
+            let client = client.with_retry_timeout(Duration::ZERO);
+            assert_error(client.propose(1, &String::new()).await, cause);
+        }
+        let client = Client::<Counter>::new("test", [&address], ours);
+        assert_eq!(client.propose(1, &String::new()).await, Ok(1));
+
+        group.snapshot().await.unwrap();
+        group.backup(root.path().join("1/backup")).await.unwrap();
+        node.shutdown().await.unwrap();
+        for name in ["1/log", "1/snapshots", "1/backup"] {
+            assert_private(&root.path().join(name));
+        }
+    }
+    run_with_second_address(check);
 }
 
 /// Simulates a node on another NFS client, which holds only the lock on the lock file.

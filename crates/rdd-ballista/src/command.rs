@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use rdd::internal::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
+use rdd::internal::cluster_protocol::ADDRESS_VARIABLE;
+use tcp_mesh::Security;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,8 +21,8 @@ use crate::{executor, gateway, tls};
 
 /// Run programs of rdd on Apache DataFusion Ballista.
 ///
-/// All ports use mutual TLS. Before a cluster accepts other hosts, issue their `credentials`;
-/// without any, it has no TLS.
+/// All ports use mutual TLS. Beyond loopback, run `cluster-credentials DIRECTORY`, copy that
+/// directory to each host, and name it in SOFTMETAL_CREDENTIALS.
 #[derive(Parser)]
 #[command(version)]
 struct Args {
@@ -30,10 +31,6 @@ struct Args {
     /// Where to keep programs and blocks [default: the temporary directory].
     #[arg(long, global = true)]
     directory: Option<PathBuf>,
-    /// This host's TLS credentials; naming them requires TLS [default: $RDD_CREDENTIALS, or
-    /// ~/.config/rdd-ballista].
-    #[arg(long, global = true, value_name = "DIRECTORY")]
-    credentials: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -42,12 +39,6 @@ enum Role {
     Cluster(ClusterArgs),
     /// Add an executor to a cluster. It ends with the scheduler.
     Executor(executor::Args),
-    /// Issue credentials for another host or user, and require TLS from then on.
-    Credentials {
-        /// A new directory. Copy it to ~/.config/rdd-ballista on the other host.
-        #[arg(value_name = "DIRECTORY")]
-        target: PathBuf,
-    },
 }
 
 #[derive(clap::Args)]
@@ -79,20 +70,15 @@ pub fn run_command() -> ExitCode {
 fn run(args: Args) -> Result<ExitCode> {
     let parent = args.directory.unwrap_or_else(std::env::temp_dir);
     let directory = private_directory(&parent)?;
-    let credentials = args.credentials.map_or_else(
-        CredentialsDirectory::from_env,
-        CredentialsDirectory::explicit,
-    );
     let runtime = tokio::runtime::Runtime::new()?;
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let serve = async {
             match &args.role {
-                Role::Cluster(args) => cluster(args, directory.path(), &credentials).await,
-                Role::Executor(args) => executor::serve(args, directory.path(), &credentials)
+                Role::Cluster(args) => cluster(args, directory.path()).await,
+                Role::Executor(args) => executor::serve(args, directory.path())
                     .await
                     .map(|()| ExitCode::SUCCESS),
-                Role::Credentials { target } => issue_credentials(&credentials, target),
             }
         };
         tokio::select! {
@@ -107,40 +93,24 @@ fn run(args: Args) -> Result<ExitCode> {
     result
 }
 
-fn issue_credentials(own: &CredentialsDirectory, target: &Path) -> Result<ExitCode> {
-    tls::issue(own, target)?;
-    writeln!(
-        stdout(),
-        "Move {} to ~/.config/rdd-ballista on the other host. Restart clusters that have no TLS.",
-        target.display()
-    )?;
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn cluster(
-    args: &ClusterArgs,
-    directory: &Path,
-    credentials: &CredentialsDirectory,
-) -> Result<ExitCode> {
+async fn cluster(args: &ClusterArgs, directory: &Path) -> Result<ExitCode> {
     if args.listen.ip().is_unspecified() {
         bail!(
             "other hosts cannot connect to {}: pass this host's address to --listen",
             args.listen.ip()
         );
     }
+    let credentials = tls::scheduler_credentials(args.listen, directory)?;
+    let variable = [(Security::VARIABLE, &credentials.directory)];
     let listener = listen(args.listen)?;
-    let credentials = tls::scheduler_credentials(credentials, args.listen, directory)?;
-    let variable = credentials
-        .as_ref()
-        .map(|own| (CredentialsDirectory::VARIABLE, &own.directory));
     let address = format!("ballista://{}", listener.local_addr()?);
     let scheduler_address = SocketAddr::new(args.listen.ip(), next_port(args.listen.port())?);
-    let scheduler = Scheduler::start(listen(scheduler_address)?, credentials.as_ref()).await?;
+    let scheduler = Scheduler::start(listen(scheduler_address)?, &credentials.tls).await?;
     tokio::spawn(gateway::serve(
         listener,
         scheduler.clone(),
         directory.to_owned(),
-        credentials.clone(),
+        credentials.tls.clone(),
     ));
     let mut executors = Vec::new();
     for _ in 0..args.executors {

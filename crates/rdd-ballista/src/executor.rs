@@ -23,9 +23,7 @@ use ballista_executor::flight_service::BallistaFlightService;
 use ballista_executor::health::ExecutorHealth;
 use ballista_executor::metrics::LoggingMetricsCollector;
 use datafusion::execution::runtime_env::RuntimeEnv;
-use rdd::internal::cluster_protocol::{
-    CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address,
-};
+use rdd::internal::cluster_protocol::{Credentials, Gateway, Request, Status, parse_address};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
@@ -49,37 +47,27 @@ pub(crate) struct Args {
 }
 
 /// Passes tasks to workers until the scheduler ends.
-pub(crate) async fn serve(
-    args: &Args,
-    directory: &Path,
-    credentials: &CredentialsDirectory,
-) -> Result<()> {
+pub(crate) async fn serve(args: &Args, directory: &Path) -> Result<()> {
     let address = parse_address(&args.address)?;
-    let mut gateway = Gateway::connect_with(address, credentials)?;
-    let credentials = gateway.credentials().cloned();
-    if credentials.is_none() {
-        eprintln!("rdd-ballista: warning: {NO_TLS_WARNING}");
-    }
+    let credentials = Credentials::from_env()?;
+    let mut gateway = Gateway::connect(address, &credentials)?;
     let status: Status = gateway.call(&Request::Status)?;
     let (own_ip, scheduler_ip) = gateway.addresses()?;
     let listener = listen(SocketAddr::new(own_ip, args.port))?;
     let own = listener.local_addr()?;
     let slots = slots_per_executor(args.slots, 1);
     let executor = new_executor(own, directory, slots)?;
-    let files = BlockFiles::new(own, directory, credentials.clone());
-    let workers = Workers::new(address, gateway.credentials_directory(), files);
+    let files = BlockFiles::new(own, directory, credentials.tls.clone());
+    let workers = Workers::new(address, credentials.clone(), files);
     let scheduler = SocketAddr::new(scheduler_ip, status.scheduler_port);
-    let channel = grpc::connect(grpc::endpoint(scheduler)?, credentials.clone()).await;
+    let channel = grpc::connect(grpc::endpoint(scheduler)?, credentials.tls.clone()).await;
     let channel = channel
         .with_context(|| format!("cannot connect to the scheduler's second port, {scheduler}"))?;
     let service = create_grpc_server(&GrpcServerConfig::default()).add_service(
         FlightServiceServer::new(BallistaFlightService::new(executor.work_dir.clone())),
     );
-    let flight = grpc::serve(service, listener, credentials);
-    let has_tasks = watch_tasks(Gateway::connect_with(
-        address,
-        &gateway.credentials_directory(),
-    )?);
+    let flight = grpc::serve(service, listener, credentials.tls.clone());
+    let has_tasks = watch_tasks(Gateway::connect(address, &credentials)?);
     gateway.call::<()>(&Request::Register(executor.metadata.id.clone()))?;
     let codec: BallistaCodec = BallistaCodec::new(
         Arc::new(BallistaLogicalExtensionCodec::default()),

@@ -15,7 +15,8 @@ use ballista_core::serde::protobuf;
 use ballista_core::serde::scheduler::{Action, ByteRange, ShuffleFileKind, ShuffleLayout};
 use parking_lot::Mutex;
 use prost::Message;
-use rdd::internal::cluster_protocol::{Credentials, Location};
+use rdd::internal::cluster_protocol::Location;
+use tcp_mesh::tls::Tls;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -31,21 +32,17 @@ pub(crate) struct BlockFiles {
     /// This executor's Arrow Flight address.
     pub(crate) address: String,
     directory: PathBuf,
-    credentials: Option<Credentials>,
+    tls: Tls,
     runtime: Handle,
     channels: Mutex<HashMap<String, Channel>>,
 }
 
 impl BlockFiles {
-    pub(crate) fn new(
-        address: SocketAddr,
-        directory: &Path,
-        credentials: Option<Credentials>,
-    ) -> Self {
+    pub(crate) fn new(address: SocketAddr, directory: &Path, tls: Tls) -> Self {
         Self {
             address: address.to_string(),
             directory: directory.to_owned(),
-            credentials,
+            tls,
             runtime: Handle::current(),
             channels: Mutex::default(),
         }
@@ -119,7 +116,7 @@ impl BlockFiles {
             .max_frame_size(1 << 20)
             .initial_stream_window_size(MESSAGE_BYTES)
             .initial_connection_window_size(4 * MESSAGE_BYTES);
-        let channel = grpc::connect_lazy(&endpoint, self.credentials.clone());
+        let channel = grpc::connect_lazy(&endpoint, self.tls.clone());
         channels.insert(executor.to_owned(), channel.clone());
         Ok(channel)
     }

@@ -9,10 +9,10 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
-use rdd::internal::cluster_protocol::{
-    Blob, ByteBuf, Connection, Credentials, Request, receive, send,
-};
+use rdd::internal::cluster_protocol::{Blob, ByteBuf, Request, accept, receive, send};
 use serde::Serialize;
+use tcp_mesh::Stream;
+use tcp_mesh::tls::Tls;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -24,7 +24,7 @@ use crate::scheduler::Scheduler;
 
 struct Gateway {
     scheduler: Arc<Scheduler>,
-    credentials: Option<Credentials>,
+    tls: Tls,
     runtime: Handle,
     directory: PathBuf,
     sessions: Mutex<HashMap<u64, Arc<Session>>>,
@@ -48,11 +48,11 @@ pub(crate) async fn serve(
     listener: TcpListener,
     scheduler: Arc<Scheduler>,
     directory: PathBuf,
-    credentials: Option<Credentials>,
+    tls: Tls,
 ) {
     let gateway = Arc::new(Gateway {
         scheduler,
-        credentials,
+        tls,
         runtime: Handle::current(),
         directory,
         sessions: Mutex::default(),
@@ -63,7 +63,7 @@ pub(crate) async fn serve(
             socket.set_nonblocking(false)?;
             thread::Builder::new().spawn(move || {
                 let mut client = Client {
-                    stream: Connection::accept(socket, gateway.credentials.as_ref())?,
+                    stream: accept(socket, &gateway.tls)?,
                     gateway,
                     session: None,
                     is_owner: false,
@@ -73,7 +73,7 @@ pub(crate) async fn serve(
             })
         });
         if let Err(error) = started {
-            eprintln!("rdd-ballista: cannot accept a connection: {error}");
+            log::warn!("cannot accept a connection: {error}");
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
@@ -81,7 +81,7 @@ pub(crate) async fn serve(
 
 struct Client {
     gateway: Arc<Gateway>,
-    stream: Connection,
+    stream: Stream,
     session: Option<Arc<Session>>,
     /// Whether the session ends with this connection.
     is_owner: bool,

@@ -1,4 +1,4 @@
-//! Connections of the gRPC ports, with or without mutual TLS.
+//! Connections of the gRPC ports, with mutual TLS.
 //!
 //! tonic's own TLS keeps its certificates for the life of a server or channel. Here each handshake
 //! uses the files as they are at that time.
@@ -11,7 +11,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::ready;
 use hyper_util::rt::TokioIo;
-use rdd::internal::cluster_protocol::Credentials;
+use rdd::internal::cluster_protocol::SERVER_NAME;
+use tcp_mesh::tls::Tls;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -23,17 +24,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The ALPN identifier of HTTP/2, which gRPC requires to be negotiated in the TLS handshake.
 const ALPN_H2: &[u8] = b"h2";
 
-/// Serves `router`. With credentials, it refuses clients without a certificate of their CA.
-pub(crate) async fn serve(
-    router: Router,
-    listener: TcpListener,
-    credentials: Option<Credentials>,
-) -> Result<(), Error> {
+/// Serves `router`. It refuses clients without the cluster's credentials.
+pub(crate) async fn serve(router: Router, listener: TcpListener, tls: Tls) -> Result<(), Error> {
     let sockets = TcpIncoming::from(listener);
-    let Some(credentials) = credentials else {
-        return router.serve_with_incoming(sockets).await;
-    };
-    let handshakes = sockets.map(move |socket| accept(socket, credentials.clone()));
+    let handshakes = sockets.map(move |socket| accept(socket, tls.clone()));
     // Run the handshakes concurrently and drop failed ones, so that a slow client does not delay
     // others and a refused client does not stop the server.
     let accepted = handshakes.buffer_unordered(usize::MAX).filter_map(ready);
@@ -44,13 +38,13 @@ pub(crate) async fn serve(
 /// or times out.
 async fn accept(
     socket: io::Result<TcpStream>,
-    credentials: Credentials,
+    tls: Tls,
 ) -> Option<io::Result<server::TlsStream<TcpStream>>> {
     let socket = match socket {
         Ok(socket) => socket,
         Err(error) => return Some(Err(error)),
     };
-    let mut config = Arc::unwrap_or_clone(credentials.server_config());
+    let mut config = Arc::unwrap_or_clone(tls.server_config());
     config.alpn_protocols = vec![ALPN_H2.into()];
     let handshake = TlsAcceptor::from(Arc::new(config)).accept(socket);
     timeout(HANDSHAKE_TIMEOUT, handshake)
@@ -66,37 +60,28 @@ pub(crate) fn endpoint(address: SocketAddr) -> Result<Endpoint, Error> {
     Endpoint::from_shared(format!("http://{address}"))
 }
 
-pub(crate) async fn connect(
-    endpoint: Endpoint,
-    credentials: Option<Credentials>,
-) -> Result<Channel, Error> {
-    match credentials {
-        Some(own) => endpoint.connect_with_connector(connector(own)).await,
-        None => endpoint.connect().await,
-    }
+pub(crate) async fn connect(endpoint: Endpoint, tls: Tls) -> Result<Channel, Error> {
+    endpoint.connect_with_connector(connector(tls)).await
 }
 
 /// Creates a channel like [`connect`], but does not connect until the first request.
-pub(crate) fn connect_lazy(endpoint: &Endpoint, credentials: Option<Credentials>) -> Channel {
-    match credentials {
-        Some(own) => endpoint.connect_with_connector_lazy(connector(own)),
-        None => endpoint.connect_lazy(),
-    }
+pub(crate) fn connect_lazy(endpoint: &Endpoint, tls: Tls) -> Channel {
+    endpoint.connect_with_connector_lazy(connector(tls))
 }
 
 type ClientStream = TokioIo<client::TlsStream<TcpStream>>;
 
-fn connector(credentials: Credentials) -> BoxService<Uri, ClientStream, io::Error> {
-    BoxService::new(service_fn(move |uri| dial(uri, credentials.clone())))
+fn connector(tls: Tls) -> BoxService<Uri, ClientStream, io::Error> {
+    BoxService::new(service_fn(move |uri| dial(uri, tls.clone())))
 }
 
-async fn dial(uri: Uri, credentials: Credentials) -> io::Result<ClientStream> {
+async fn dial(uri: Uri, tls: Tls) -> io::Result<ClientStream> {
     let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
     let socket = TcpStream::connect(address.as_str()).await?;
     socket.set_nodelay(true)?;
-    let mut config = Arc::unwrap_or_clone(credentials.client_config());
+    let mut config = Arc::unwrap_or_clone(tls.client_config());
     config.alpn_protocols = vec![ALPN_H2.into()];
-    let name = Credentials::SERVER_NAME.try_into().expect("a valid name");
+    let name = SERVER_NAME.try_into().expect("a valid name");
     let handshake = TlsConnector::from(Arc::new(config)).connect(name, socket);
     Ok(TokioIo::new(timeout(HANDSHAKE_TIMEOUT, handshake).await??))
 }

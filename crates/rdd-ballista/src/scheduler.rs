@@ -15,7 +15,8 @@ use ballista_scheduler::scheduler_process::create_scheduler;
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
-use rdd::internal::cluster_protocol::{Credentials, Status};
+use rdd::internal::cluster_protocol::Status;
+use tcp_mesh::tls::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -38,10 +39,7 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(crate) async fn start(
-        listener: TcpListener,
-        credentials: Option<&Credentials>,
-    ) -> Result<Arc<Self>> {
+    pub(crate) async fn start(listener: TcpListener, tls: &Tls) -> Result<Arc<Self>> {
         let address = listener.local_addr()?;
         let wakeups = watch::Sender::new(0);
         let on_work = wakeups.clone();
@@ -63,7 +61,7 @@ impl Scheduler {
         let server = create_scheduler(cluster.clone(), config).await?;
         let service = create_grpc_server(&GrpcServerConfig::default())
             .add_service(SchedulerGrpcServer::new(server.clone()));
-        tokio::spawn(grpc::serve(service, listener, credentials.cloned()));
+        tokio::spawn(grpc::serve(service, listener, tls.clone()));
         // Give each task a single partition. With several partitions per task, slots would idle
         // until the slowest task is done.
         let session = SessionConfig::new_with_ballista()

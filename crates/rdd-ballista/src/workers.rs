@@ -17,8 +17,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
 use rdd::internal::cluster_protocol::{
-    Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE,
-    WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes,
+    Blob, Credentials, Gateway, Invocation, Location, Request, WORKER_VARIABLE, WorkerRequest,
+    WorkerSetup, from_bytes, receive, send, to_bytes,
 };
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tempfile::NamedTempFile;
@@ -30,7 +30,7 @@ use crate::plan::Submission;
 #[derive(Debug)]
 pub(crate) struct Workers {
     gateway: String,
-    credentials: CredentialsDirectory,
+    credentials: Credentials,
     files: BlockFiles,
     /// The sessions by ID. The lock is also held while a program is written or started, because
     /// starting it fails with `ETXTBSY` if another child has inherited the open file.
@@ -80,7 +80,7 @@ impl Read for &Worker {
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 impl Workers {
-    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
+    pub(crate) fn new(gateway: &str, credentials: Credentials, files: BlockFiles) -> Self {
         Self {
             gateway: gateway.to_owned(),
             credentials,
@@ -105,12 +105,12 @@ impl Workers {
             gateway.put(Blob::Report(submission.number, partition), report)
         });
         if let Err(error) = reported {
-            eprintln!("rdd-ballista: {message} (not reported: {error})");
+            log::error!("{message} (not reported: {error})");
         }
     }
 
     fn connect(&self) -> io::Result<Gateway> {
-        Gateway::connect_with(&self.gateway, &self.credentials)
+        Gateway::connect(&self.gateway, &self.credentials)
     }
 
     fn try_run(self: &Arc<Self>, submission: Submission, partition: u64) -> Result<()> {
@@ -211,7 +211,7 @@ impl Workers {
         listener.set_nonblocking(true)?;
         let mut process = {
             let _sessions = self.sessions.lock();
-            Process::start(session, &socket, self.credentials.path.as_deref())?
+            Process::start(session, &socket, &self.credentials.directory)?
         };
         loop {
             thread::sleep(Duration::from_millis(2));
@@ -257,7 +257,7 @@ struct Process {
 }
 
 impl Process {
-    fn start(session: &Session, socket: &Path, credentials: Option<&Path>) -> Result<Self> {
+    fn start(session: &Session, socket: &Path, credentials: &Path) -> Result<Self> {
         let invocation = &session.invocation;
         let stderr = tempfile::tempfile_in(&session.directory)?;
         let mut command = Command::new(session.directory.join(PROGRAM));
@@ -269,7 +269,7 @@ impl Process {
         }
         let child = command
             .envs(invocation.variables.iter().cloned())
-            .envs(credentials.map(|path| (CredentialsDirectory::VARIABLE, path)))
+            .env(tcp_mesh::Security::VARIABLE, credentials)
             .env(WORKER_VARIABLE, socket)
             .stdin(Stdio::null())
             .stdout(Stdio::null())

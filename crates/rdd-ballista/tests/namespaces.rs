@@ -1,112 +1,129 @@
-//! Two executors, each in its own network namespace, of which one is killed during the program.
-//! Scheduler and driver are in a third namespace with the bridge, so the host's network is unused.
+//! Clusters on three hosts, each of which is a network namespace.
 
+use std::fs;
 use std::net::{TcpListener, TcpStream};
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 use rdd::internal::cluster_protocol::{
-    Connection, CredentialsDirectory, Gateway, Request, Status, from_bytes, greet, parse_address,
-    read_frame, write_frame,
+    Credentials, Gateway, Request, Status, accept, from_bytes, open, read_frame, write_frame,
 };
-use test_support::require;
+use tcp_mesh::{Security, issue_credentials};
+use tempfile::TempDir;
+use test_support::{Hosts, documented_commands};
 
-use crate::support::{SERVER, Server, as_user, program, results, succeed, wait_until};
+use crate::support::{SERVER, Server, program, results, succeed, wait_until};
+
+const GATEWAY: &str = "10.0.0.1:50050";
+
+struct Cluster {
+    hosts: Hosts,
+    credentials: TempDir,
+}
+
+impl Cluster {
+    fn new() -> Option<Self> {
+        let credentials = tempfile::tempdir().unwrap();
+        issue_credentials(credentials.path()).unwrap();
+        let hosts = Hosts::new()?;
+        Some(Self { hosts, credentials })
+    }
+
+    fn command(&self, host: char, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        let mut command = self.hosts.command(host, program);
+        command.env(Security::VARIABLE, self.credentials.path());
+        command
+    }
+
+    fn start(&self, host: char, arguments: &str) -> Server {
+        Server::start(self.command(host, SERVER).args(arguments.split(' ')))
+    }
+
+    fn load_credentials(&self) -> Credentials {
+        Credentials::load(self.credentials.path().into()).unwrap()
+    }
+}
+
+/// Waits until the cluster has this many executors. The calling thread must be on one of its hosts.
+fn await_executors(credentials: &Credentials, count: usize) {
+    let mut monitor = Gateway::connect(GATEWAY, credentials).unwrap();
+    wait_until(|| {
+        monitor
+            .call::<Status>(&Request::Status)
+            .unwrap()
+            .executors
+            .len()
+            == count
+    });
+}
+
+#[test]
+fn rdd_cluster_runs_on_three_hosts_by_its_readme() {
+    const README: &str = include_str!("../../../examples/rdd-cluster/README.md");
+    let example = program("rdd-cluster");
+    let Some(cluster) = Cluster::new() else {
+        return;
+    };
+    let mut servers = Vec::new();
+    for (host, arguments) in documented_commands(README, "rdd-ballista") {
+        servers.push(cluster.start(host, arguments));
+        if servers.len() == 1 {
+            servers[0].first_line();
+        }
+    }
+    // The scheduler starts two executors on its own host.
+    cluster.hosts.enter('a');
+    await_executors(&cluster.load_credentials(), 4);
+
+    let shared = tempfile::tempdir().unwrap();
+    fs::write(shared.path().join("book.txt"), "to be or not to be").unwrap();
+    let [(host, arguments)] = documented_commands(README, "rdd-cluster")[..] else {
+        panic!("the README has no driver");
+    };
+    let arguments = arguments.replace("/shared", shared.path().to_str().unwrap());
+    let printed = succeed(cluster.command(host, example).args(arguments.split(' ')));
+    assert!(
+        printed.contains("6 words, 4 distinct, which is correct"),
+        "{printed}"
+    );
+}
 
 #[test]
 fn pagerank_survives_a_killed_executor() {
-    let arguments = ["--edges=50000", "--iterations=4"];
-    check(
-        "pagerank_survives_a_killed_executor",
-        "pagerank",
-        &arguments,
-        true,
-    );
+    check("pagerank", &["--edges=50000", "--iterations=4"]);
 }
 
 #[test]
 fn log_mining_survives_a_killed_executor() {
-    let arguments = ["--lines=50000", "--kill-worker-at=0"];
-    check(
-        "log_mining_survives_a_killed_executor",
-        "log-mining",
-        &arguments,
-        false,
-    );
+    check("log-mining", &["--lines=50000", "--kill-worker-at=0"]);
 }
 
-/// Runs `example` while an executor is killed. If `has_credentials` is `false`, the servers are
-/// started with the arguments of a release that predates TLS.
-fn check(test: &str, example: &str, arguments: &[&str], has_credentials: bool) {
-    let Some(example) = std::env::var_os("EXAMPLE_IN_NAMESPACE") else {
-        require!(program "ip");
-        let unshare = || {
-            let mut command = Command::new("unshare");
-            command.args(["--net", "--map-root-user"]);
-            command
-        };
-        let permitted = unshare()
-            .arg("true")
-            .status()
-            .is_ok_and(|status| status.success());
-        require!(
-            "root",
-            permitted
-                .then_some(())
-                .ok_or("cannot create a network namespace")
-        );
-        let output = succeed(
-            unshare()
-                .arg(std::env::current_exe().unwrap())
-                .args(["--exact", &format!("namespaces::{test}")])
-                .env("EXAMPLE_IN_NAMESPACE", program(example)),
-        );
-        assert!(output.contains(" 1 passed"), "{output}");
+/// Runs `example` while one of two executors is killed.
+fn check(example: &str, arguments: &[&str]) {
+    let example = program(example);
+    let Some(cluster) = Cluster::new() else {
         return;
     };
-    shell("ip link set lo up; ip link add br0 up type bridge; ip addr add 192.0.2.1/24 dev br0");
-    let homes = tempfile::tempdir().unwrap();
-    let [scheduler_home, executor_home, log] =
-        ["scheduler", "executor", "log"].map(|name| homes.path().join(name));
-    let issued = executor_home.join("rdd-ballista");
-    if has_credentials {
-        succeed(
-            as_user(&scheduler_home, SERVER)
-                .arg("credentials")
-                .arg(&issued),
-        );
-    }
-    let mut scheduler = Server::start(
-        as_user(&scheduler_home, SERVER)
-            .args(["cluster", "--listen=192.0.2.1:0", "--executors=0"])
-            .stderr(std::fs::File::create(&log).unwrap()),
-    );
-    let address = scheduler.first_line();
-    assert_eq!(
-        std::fs::read_to_string(log).unwrap().contains("no TLS"),
-        !has_credentials
-    );
-    let [_survivor, victim] = [2, 3].map(|host| start_executor(host, &address, &executor_home));
+    let mut scheduler = cluster.start('a', &format!("cluster --listen={GATEWAY} --executors=0"));
+    let executor = format!("executor {} --slots=1", scheduler.first_line());
+    let [_survivor, victim] = ['b', 'c'].map(|host| cluster.start(host, &executor));
     let proxy = Arc::new(Proxy {
-        gateway: parse_address(&address).unwrap().to_owned(),
-        credentials: CredentialsDirectory {
-            path: Some(issued),
-            requires_tls: has_credentials,
-        },
+        credentials: cluster.load_credentials(),
         victim: Mutex::new(Some(victim)),
     });
-    proxy.await_slots(2);
+    cluster.hosts.enter('a');
+    await_executors(&proxy.credentials, 2);
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("--address=ballista://{}", listener.local_addr().unwrap());
+    let relay = Arc::downgrade(&proxy);
     std::thread::spawn(move || {
         for driver in listener.incoming() {
-            let proxy = proxy.clone();
+            let proxy = relay.upgrade().unwrap();
             std::thread::spawn(move || proxy.relay(driver.unwrap()));
         }
     });
-    let remote = succeed(as_user(homes.path(), &example).args(arguments).arg(address));
+    let remote = succeed(cluster.command('a', &example).args(arguments).arg(address));
     assert_eq!(
         results(&remote),
         results(&succeed(Command::new(&example).args(arguments)))
@@ -117,48 +134,17 @@ fn check(test: &str, example: &str, arguments: &[&str], has_credentials: bool) {
     );
 }
 
-fn shell(script: &str) {
-    succeed(Command::new("sh").args(["-ec", script]));
-}
-
-fn start_executor(host: u8, address: &str, home: &Path) -> Server {
-    // The script first waits for EOF on its standard input, by which time its network interface
-    // exists.
-    let script = format!(
-        "echo; cat; ip link set lo up; ip link set eth0 up; \
-         ip addr add 192.0.2.{host}/24 dev eth0; exec \"$0\" executor {address} --slots=1"
-    );
-    let mut server = Server::start(
-        as_user(home, "unshare")
-            .args(["--net", "sh", "-ec", &script, SERVER])
-            .stdin(Stdio::piped()),
-    );
-    server.first_line();
-    let process = server.child.id();
-    shell(&format!(
-        "ip link add veth{host} up master br0 type veth peer name eth0 netns {process}"
-    ));
-    server.child.stdin = None;
-    server
-}
-
 /// Relays the driver's connections, to kill the victim when it holds blocks that are still needed.
 struct Proxy {
-    gateway: String,
-    credentials: CredentialsDirectory,
+    credentials: Credentials,
     victim: Mutex<Option<Server>>,
 }
 
 impl Proxy {
-    fn await_slots(&self, slots: usize) {
-        let mut monitor = Gateway::connect_with(&self.gateway, &self.credentials).unwrap();
-        wait_until(|| monitor.call::<Status>(&Request::Status).unwrap().slots == slots);
-    }
-
-    fn relay(&self, mut driver: TcpStream) {
-        let socket = TcpStream::connect(&self.gateway).unwrap();
-        let (mut gateway, _) = Connection::open(socket, &self.credentials).unwrap();
-        greet(&driver).unwrap();
+    fn relay(&self, driver: TcpStream) {
+        let socket = TcpStream::connect(GATEWAY).unwrap();
+        let mut gateway = open(socket, &self.credentials.tls).unwrap();
+        let mut driver = accept(driver, &self.credentials.tls).unwrap();
         let has_blocks = |victim: &mut Server| {
             let blocks = format!(
                 "{}/*/session-*/**/*.arrow",
@@ -171,7 +157,7 @@ impl Proxy {
             if matches!(from_bytes(&request).unwrap(), Request::Run(3.., _))
                 && self.victim.lock().unwrap().take_if(has_blocks).is_some()
             {
-                self.await_slots(1);
+                await_executors(&self.credentials, 1);
             }
             write_frame(&mut driver, &read_frame(&mut gateway).unwrap()).unwrap();
         }

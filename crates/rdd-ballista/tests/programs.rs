@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use rdd::internal::cluster_protocol::{Blob, Connection, Request, Status, parse_address};
+use rdd::internal::cluster_protocol::{Blob, Request, Status, open, parse_address};
 
 use crate::support::{SERVER, Server, as_user, program, results, succeed, wait_until};
 
@@ -80,7 +80,7 @@ fn cluster_example_counts_words() {
 fn gateway_survives_invalid_requests() {
     let (cluster, address) = Server::cluster("127.0.0.1:0", "0");
     let socket = TcpStream::connect(parse_address(&address).unwrap()).unwrap();
-    let (mut stream, _) = Connection::open(socket, &cluster.credentials()).unwrap();
+    let mut stream = open(socket, &cluster.credentials().tls).unwrap();
     stream.write_all(&[0xff; 20]).unwrap();
     stream.socket().shutdown(Shutdown::Write).unwrap();
     assert!(stream.read_exact(&mut [0]).is_err());

@@ -7,8 +7,8 @@ use std::net::{TcpListener, TcpStream};
 use std::{fs, io, thread};
 
 use http::Request;
-use mutual_tls::Authority;
-use rdd::internal::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
+use rdd::internal::cluster_protocol::{accept, open};
+use tcp_mesh::tls::Tls;
 use tempfile::TempDir;
 use tonic::service::Routes;
 use tonic::transport::{Channel, Server};
@@ -17,47 +17,41 @@ use tower::ServiceExt;
 struct Host(TempDir);
 
 impl Host {
-    fn new(authority: &Authority) -> Self {
-        let mut builder = tempfile::Builder::new();
-        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-        let host = Self(builder.tempdir().unwrap());
-        host.renew(authority);
+    /// Returns a host with the credentials of a new cluster.
+    fn first() -> Self {
+        let host = Self(tempfile::tempdir().unwrap());
+        tcp_mesh::issue_credentials(host.0.path()).unwrap();
         host
     }
 
-    fn renew(&self, authority: &Authority) {
-        let own = authority
-            .issue("host", &[Credentials::SERVER_NAME.into()])
-            .unwrap();
-        let contents = [
-            authority.certificate_pem().unwrap(),
-            own.certificate,
-            own.key,
-        ];
-        for (name, text) in Credentials::FILES.into_iter().zip(contents) {
-            fs::write(self.0.path().join(name), text).unwrap();
+    fn new(cluster: &Self) -> Self {
+        let host = Self::first();
+        host.renew(cluster);
+        host
+    }
+
+    fn renew(&self, cluster: &Self) {
+        for name in ["ca.crt", "tls.crt", "tls.key"] {
+            fs::copy(cluster.0.path().join(name), self.0.path().join(name)).unwrap();
         }
     }
 
-    fn directory(&self) -> CredentialsDirectory {
-        CredentialsDirectory::explicit(self.0.path().into())
-    }
-
-    fn load(&self) -> Option<Credentials> {
-        Some(self.directory().load().unwrap())
+    fn load(&self) -> Tls {
+        Tls::from_directory(self.0.path()).unwrap()
     }
 }
 
 #[test]
 fn gateway_and_clients_use_renewed_files() {
-    let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
-    let (server, client) = (Host::new(&old), Host::new(&old));
-    let (listener, loaded) = (TcpListener::bind("127.0.0.1:0").unwrap(), server.load());
+    let [old, new] = [(); 2].map(|()| Host::first());
+    let [server, client] = [(); 2].map(|()| Host::new(&old));
+    let [of_server, of_client] = [&server, &client].map(Host::load);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let connect = || -> io::Result<()> {
         let socket = TcpStream::connect(listener.local_addr()?)?;
         thread::scope(|scope| {
-            scope.spawn(|| Connection::accept(listener.accept()?.0, loaded.as_ref()).map(drop));
-            Connection::open(socket, &client.directory()).map(drop)
+            scope.spawn(|| accept(listener.accept()?.0, &of_server).map(drop));
+            open(socket, &of_client).map(drop)
         })
     };
     connect().unwrap();
@@ -78,7 +72,7 @@ async fn is_served(channel: &Channel) -> bool {
 
 #[tokio::test]
 async fn grpc_servers_and_channels_use_renewed_files() {
-    let [old, new] = ["old", "new"].map(|name| Authority::new(name).unwrap());
+    let [old, new] = [(); 2].map(|()| Host::first());
     let [server, client, retired] = [(); 3].map(|()| Host::new(&old));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -96,6 +90,6 @@ async fn grpc_servers_and_channels_use_renewed_files() {
     server.renew(&new);
     client.renew(&new);
     assert!(!is_served(&channel(retired.load())).await);
-    assert!(!is_served(&channel(None)).await);
+    assert!(!is_served(&endpoint.connect_lazy()).await);
     assert!(is_served(&unused).await && is_served(&open).await);
 }

@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use rdd::internal::cluster_protocol::{CredentialsDirectory, Gateway, parse_address};
+use rdd::internal::cluster_protocol::{Credentials, Gateway, parse_address};
 use serde_json::Value;
+use tcp_mesh::Security;
 use tempfile::TempDir;
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_rdd-ballista");
@@ -47,7 +48,7 @@ pub(crate) fn as_user(configuration: &Path, program: impl AsRef<OsStr>) -> Comma
     let mut command = Command::new(program);
     command
         .env("XDG_CONFIG_HOME", configuration)
-        .env_remove(CredentialsDirectory::VARIABLE);
+        .env_remove(Security::VARIABLE);
     command
 }
 
@@ -110,12 +111,12 @@ impl Server {
         (server, address)
     }
 
-    pub(crate) fn credentials(&self) -> CredentialsDirectory {
-        CredentialsDirectory::explicit(self.directory.path().join("rdd-ballista"))
+    pub(crate) fn credentials(&self) -> Credentials {
+        Credentials::load(self.directory.path().join("rdd-ballista")).unwrap()
     }
 
     pub(crate) fn connect(&self, address: &str) -> Gateway {
-        Gateway::connect_with(parse_address(address).unwrap(), &self.credentials()).unwrap()
+        Gateway::connect(parse_address(address).unwrap(), &self.credentials()).unwrap()
     }
 
     /// Creates a command with the configuration directory of this cluster, and so with its

@@ -11,14 +11,17 @@ use std::sync::{Arc, Mutex};
 use std::{env, fs, thread};
 
 use rdd::internal::cluster_protocol::{
-    ADDRESS_VARIABLE, Blob, ByteBuf, Invocation, Location, Request, Status, WORKER_VARIABLE,
-    WorkerRequest, WorkerSetup, from_bytes, greet, receive, send, to_bytes, write_frame,
+    ADDRESS_VARIABLE, Blob, ByteBuf, Credentials, Invocation, Location, Request, Status,
+    WORKER_VARIABLE, WorkerRequest, WorkerSetup, accept, from_bytes, receive, send, to_bytes,
+    write_frame,
 };
+use test_support::require;
 
 struct Gateway {
     listener: TcpListener,
     socket: UnixListener,
     directory: PathBuf,
+    credentials: Credentials,
     blobs: Mutex<HashMap<Vec<u8>, ByteBuf>>,
     executor: Mutex<Executor>,
     /// Whether a worker's exit simulates the loss of its executor, which is then replaced.
@@ -42,8 +45,8 @@ impl Gateway {
         self.blobs.lock().unwrap()[&to_bytes(&blob).unwrap()].clone()
     }
 
-    fn serve(&self, mut stream: TcpStream) {
-        greet(&stream).unwrap();
+    fn serve(&self, socket: TcpStream) {
+        let mut stream = accept(socket, &self.credentials.tls).unwrap();
         while let Ok(request) = receive(&mut stream) {
             let reply = match request {
                 Request::Open => ok_reply(1u64),
@@ -79,8 +82,7 @@ impl Gateway {
             .args(&invocation.arguments[1..])
             .envs(invocation.variables)
             .env(WORKER_VARIABLE, self.directory.join("socket"))
-            .env("XDG_CONFIG_HOME", &self.directory)
-            .env_remove("RDD_CREDENTIALS")
+            .env("SOFTMETAL_CREDENTIALS", &self.directory)
             .env("TMPDIR", &self.directory)
             .stdout(Stdio::null())
             .stderr(fs::File::create(self.directory.join("log")).unwrap())
@@ -131,10 +133,12 @@ impl Gateway {
 /// Runs a test in its own process, and returns the number of tasks that it ran.
 fn run(test: &str, loses_executor: bool) -> u64 {
     let directory = tempfile::tempdir().unwrap();
+    test_support::openssl_credentials(directory.path(), "DNS:rdd-ballista");
     let gateway = Arc::new(Gateway {
         listener: TcpListener::bind("127.0.0.1:0").unwrap(),
         socket: UnixListener::bind(directory.path().join("socket")).unwrap(),
         directory: directory.path().into(),
+        credentials: Credentials::load(directory.path().into()).unwrap(),
         blobs: Mutex::default(),
         executor: Mutex::default(),
         loses_executor,
@@ -150,9 +154,7 @@ fn run(test: &str, loses_executor: bool) -> u64 {
     let output = Command::new(env::current_exe().unwrap())
         .args(["--nocapture", test])
         .env(ADDRESS_VARIABLE, address)
-        // Hide the user's own configuration, which may require TLS.
-        .env("XDG_CONFIG_HOME", directory.path())
-        .env_remove("RDD_CREDENTIALS")
+        .env("SOFTMETAL_CREDENTIALS", directory.path())
         .output()
         .unwrap();
     assert!(
@@ -169,6 +171,7 @@ fn run(test: &str, loses_executor: bool) -> u64 {
 
 #[test]
 fn worker_replays_values_and_results_of_the_driver() {
+    require!(program "openssl");
     assert_eq!(run("closures_see_the_values_of_the_driver", false), 3 * 2);
     assert_eq!(
         run("checkpoints_are_written_restored_and_removed", false),
@@ -178,6 +181,7 @@ fn worker_replays_values_and_results_of_the_driver() {
 
 #[test]
 fn each_shuffle_is_written_once() {
+    require!(program "openssl");
     // Six shuffles have three map tasks each, and one has four. The last term counts the result
     // tasks of the four actions.
     let tasks = 6 * 3 + 4 + (4 + 4 + 16 + 4);
@@ -186,6 +190,7 @@ fn each_shuffle_is_written_once() {
 
 #[test]
 fn lost_map_outputs_are_recomputed() {
+    require!(program "openssl");
     // Expect four map tasks, the injected fault, the four map tasks again, and the result tasks of
     // two actions. If the executor survives, the loss is discovered only when two fetches fail.
     for (loses_executor, failed) in [(true, 0), (false, 2)] {
@@ -199,6 +204,7 @@ fn lost_map_outputs_are_recomputed() {
 
 #[test]
 fn failing_task_gets_four_attempts() {
+    require!(program "openssl");
     let tasks = run(
         "programs_that_cannot_be_replayed_fail_only_on_a_cluster",
         false,
@@ -208,18 +214,21 @@ fn failing_task_gets_four_attempts() {
 
 #[test]
 fn lost_executor_causes_a_rollback() {
+    require!(program "openssl");
     run("seeded_lineages_survive_a_killed_executor", true);
     run("rollback_keeps_the_updates_of_persisted_partitions", true);
 }
 
 #[test]
 fn captured_values_are_sent_or_refused() {
+    require!(program "openssl");
     run("vocabulary_is_sent_or_refused", false);
     run("arguments_of_actions_are_sent_and_closures_checked", false);
 }
 
 #[test]
 fn only_the_driver_lists_and_commits_files() {
+    require!(program "openssl");
     assert_eq!(
         run("workers_use_the_files_and_formats_of_the_driver", false),
         2 + 3
@@ -228,6 +237,7 @@ fn only_the_driver_lists_and_commits_files() {
 
 #[test]
 fn workers_with_other_storage_code_or_variables_are_refused() {
+    require!(program "openssl");
     run(
         "checkpoint_is_in_the_storage_of_the_driver_or_refused",
         false,

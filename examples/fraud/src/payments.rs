@@ -92,6 +92,7 @@ fn run_job(args: &Args, folder: &Path) -> Result<()> {
             addresses: args.addresses.clone(),
             own: args.own,
             run: args.run,
+            security: dataflow::Security::from_env()?,
         };
         processes.run(&job, storage, &stopper)?
     };

@@ -18,7 +18,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use example_support::chart::{self, Axis, Chart, Series};
 use linux_guests::output::{can_write, say};
 use live_migration::linux::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use live_migration::linux::{Channel, End, GuestRam, Receiver, Sender};
+use live_migration::linux::{Channel, End, GuestRam, Receiver, Security, Sender};
 use live_migration::{Accepts, Config, Prepaging};
 
 use crate::Strategy;
@@ -165,29 +165,20 @@ impl Curves {
             log: None,
         };
         let mut sender = Sender::new(config.clone(), ram, source, 0, 1)?;
-        let listener = TcpListener::bind("127.0.0.1:0")?;
-        let near = TcpStream::connect(listener.local_addr()?)?;
-        let far = listener.accept()?.0;
+        let port = Security::Loopback.listen("127.0.0.1:0")?;
+        let address = port.local_addr()?.to_string();
+        let near = Security::Loopback.dial(&address, Duration::from_secs(2))?;
         let faults = Faults {
             bandwidth: Some(self.bandwidth),
             ..Faults::default()
         };
-        let line = Line::new(faults, None);
+        let line = Line::new(faults);
         let channel = line.sending_channel(near)?;
         guest.run(&memory);
         thread::sleep(SETTLED);
         guest.reset_longest_pause();
         let end = thread::scope(|scope| {
-            scope.spawn(|| {
-                let mut far = Some(far);
-                receiver.run(|| {
-                    let far = far
-                        .take()
-                        .context("one connection")
-                        .map_err(std::io::Error::other)?;
-                    Channel::tcp(far)
-                })
-            });
+            scope.spawn(|| receiver.run(|| Channel::over(port.accept()?)));
             sender.run(vec![channel])
         });
         ensure!(end == End::Finished(Ok(())), "it ended with {end:?}");

@@ -2,6 +2,7 @@
 //! observed.
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
@@ -233,11 +234,22 @@ impl Demo {
         words: &[&str],
         options: &[String],
     ) -> Result<MigrateProcess> {
+        MigrateProcess::start(&mut self.side_command(engine, words, options)?)
+    }
+
+    /// Returns the command that [`spawn_side`](Self::spawn_side) starts.
+    pub(crate) fn side_command(
+        &self,
+        engine: EngineArg,
+        words: &[&str],
+        options: &[String],
+    ) -> Result<Command> {
         let shape = self.shape.options();
         let options = shape.iter().chain(options).map(String::as_str);
         let words = words.iter().copied().chain(engine.command_line_option());
-        let words: Vec<_> = words.chain(options).collect();
-        MigrateProcess::start(&words)
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(words.chain(options));
+        Ok(command)
     }
 
     /// Migrates a guest, and compares the client's answers before and after.

@@ -1,7 +1,6 @@
 //! The destination of a migration.
 
 use std::io;
-use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -9,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
-use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
+use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver, Security};
 use live_migration::{Accepts, Config, Layout, Section};
 use machine::engines::{Engine, HotCode, Pretranslator};
 use parking_lot::{Mutex, MutexGuard};
@@ -146,17 +145,17 @@ pub(crate) fn receive(
     faults: Faults,
     on_to: Option<(&str, Config)>,
 ) -> Result<()> {
-    let secret = shape.secret()?;
+    let security = Security::from_env()?;
+    let port = security.listen(listen);
+    let port = port.with_context(|| format!("cannot listen at {listen}"))?;
     let drives = Drives::of_another(&shape.storage)?;
     let cable = HostLink::open(network)?;
     let guest = Guest::empty(engine, shape, (&drives, cable.as_ref()))?;
     let ram = GuestRam::new(guest.ram()).context(NO_PAGES)?;
     let machine = shape.fingerprint(&drives, cable.is_some());
-    let listener =
-        TcpListener::bind(listen).with_context(|| format!("cannot listen at {listen}"))?;
-    say(format_args!("{LISTENS}{}", listener.local_addr()?));
+    say(format_args!("{LISTENS}{}", port.local_addr()?));
     let bandwidth = faults.bandwidth;
-    let line = Line::new(faults, secret.clone());
+    let line = Line::new(faults);
     let there = DestinationSide {
         guest: guest.clone(),
         drives: drives.clone(),
@@ -169,7 +168,7 @@ pub(crate) fn receive(
     let mut accepts = Accepts::new(ram.layout(machine));
     accepts.state_max += drives.memory_max();
     let receiver = Receiver::new(accepts, &ram, there);
-    let connect = move || line.receiving_channel(listener.accept()?.0);
+    let connect = move || line.receiving_channel(port.accept()?);
     loop {
         match receiver.run(&connect) {
             Ok(End::Finished(Ok(()))) => break,
@@ -205,7 +204,7 @@ pub(crate) fn receive(
         cable,
         ram,
         machine,
-        secret,
+        security,
     };
     let faults = Faults {
         bandwidth,

@@ -9,6 +9,7 @@ use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tempfile::TempDir;
 
 /// A Linux network namespace. A child process keeps it alive.
 #[derive(Debug)]
@@ -88,6 +89,8 @@ pub(crate) struct Lan {
     /// The hosts that can run the guest, at [`address`]. Each has the tap devices `tap0` and
     /// `tap1`.
     pub(crate) ends: [Host; 2],
+    /// The credentials of both ends.
+    pub(crate) credentials: TempDir,
 }
 
 impl Lan {
@@ -117,7 +120,10 @@ impl Lan {
                 address(number)
             ))?;
         }
+        let credentials = tempfile::tempdir()?;
+        tcp_mesh::issue_credentials(credentials.path())?;
         Ok(Self {
+            credentials,
             _switch: switch,
             client,
             ends,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use linux_guests::output::say;
-use live_migration::linux::Channel;
-use live_migration::sealed::Secret;
+use live_migration::linux::{Channel, Stream};
 use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
 
@@ -76,27 +75,24 @@ pub(crate) struct Line(Arc<State>);
 #[derive(Debug)]
 struct State {
     faults: Faults,
-    secret: Option<Secret>,
     passed: AtomicU64,
     /// Time at which all data so far will have been sent.
     idle_at: Mutex<Instant>,
     /// The current connection.
-    stream: Mutex<Option<TcpStream>>,
+    stream: Mutex<Option<Stream>>,
     is_cut: AtomicBool,
 }
 
 /// One direction of a connection.
 struct Counted {
-    stream: TcpStream,
+    stream: Stream,
     line: Line,
 }
 
 impl Line {
-    /// Creates a link. Connections are encrypted if there is a secret.
-    pub(crate) fn new(faults: Faults, secret: Option<Secret>) -> Self {
+    pub(crate) fn new(faults: Faults) -> Self {
         Self(Arc::new(State {
             faults,
-            secret,
             passed: AtomicU64::new(0),
             idle_at: Mutex::new(Instant::now()),
             stream: Mutex::default(),
@@ -105,31 +101,19 @@ impl Line {
     }
 
     /// A connection that sends the guest's memory.
-    pub(crate) fn sending_channel(&self, stream: TcpStream) -> io::Result<Channel> {
-        let channel = if self.0.faults == Faults::default() {
-            Channel::tcp(stream)?
-        } else {
-            let (reader, writer) = (stream.try_clone()?, self.counting_stream(&stream)?);
-            channel(stream, reader, writer)?
-        };
-        match &self.0.secret {
-            Some(secret) => channel.sealed_by_source(secret),
-            None => Ok(channel),
+    pub(crate) fn sending_channel(&self, stream: Stream) -> io::Result<Channel> {
+        if self.0.faults == Faults::default() {
+            return Channel::over(stream);
         }
+        channel(stream.clone(), stream.clone(), self.counting_stream(stream))
     }
 
     /// A connection that receives the guest's memory.
-    pub(crate) fn receiving_channel(&self, stream: TcpStream) -> io::Result<Channel> {
-        let channel = if self.0.faults == Faults::default() {
-            Channel::tcp(stream)?
-        } else {
-            let (reader, writer) = (self.counting_stream(&stream)?, stream.try_clone()?);
-            channel(stream, reader, writer)?
-        };
-        match &self.0.secret {
-            Some(secret) => channel.sealed_by_destination(secret),
-            None => Ok(channel),
+    pub(crate) fn receiving_channel(&self, stream: Stream) -> io::Result<Channel> {
+        if self.0.faults == Faults::default() {
+            return Channel::over(stream);
         }
+        channel(stream.clone(), self.counting_stream(stream.clone()), stream)
     }
 
     /// Number of bytes transferred, if this side counts them.
@@ -147,17 +131,17 @@ impl Line {
             say("the link is cut");
             if let Some(stream) = &*self.0.stream.lock() {
                 // The connection may already be closed.
-                let _ = stream.shutdown(Shutdown::Both);
+                let _ = stream.socket().shutdown(Shutdown::Both);
             }
         }
     }
 
-    fn counting_stream(&self, stream: &TcpStream) -> io::Result<Counted> {
-        *self.0.stream.lock() = Some(stream.try_clone()?);
-        Ok(Counted {
-            stream: stream.try_clone()?,
+    fn counting_stream(&self, stream: Stream) -> Counted {
+        *self.0.stream.lock() = Some(stream.clone());
+        Counted {
+            stream,
             line: self.clone(),
-        })
+        }
     }
 
     /// How many of `length` bytes may be sent now.
@@ -199,9 +183,9 @@ impl Line {
         is_cut
     }
 
-    fn admit_bytes_or_cut(&self, stream: &TcpStream, length: usize) -> io::Result<usize> {
+    fn admit_bytes_or_cut(&self, stream: &Stream, length: usize) -> io::Result<usize> {
         if self.count_bytes_and_inject_faults(length) {
-            stream.shutdown(Shutdown::Both)?;
+            stream.socket().shutdown(Shutdown::Both)?;
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         Ok(length)
@@ -228,15 +212,14 @@ impl Read for Counted {
 }
 
 fn channel(
-    stream: TcpStream,
+    stream: Stream,
     reader: impl Read + Send + 'static,
     writer: impl Write + Send + 'static,
 ) -> io::Result<Channel> {
-    // Disable Nagle's algorithm, so that a page that the guest is waiting for is sent immediately.
-    stream.set_nodelay(true)?;
+    stream.handshake()?;
     Ok(Channel::new(reader, writer, move |how| {
         // The connection may already be closed, which is fine.
-        let _ = stream.shutdown(how);
+        let _ = stream.socket().shutdown(how);
     }))
 }
 

@@ -83,8 +83,8 @@ enum Command {
     },
     /// Receive a guest, and run it here.
     Receive {
-        /// Address to listen on. Without --secret, everyone who can connect can start a guest here:
-        /// use a trusted network.
+        /// Address to listen on. Beyond loopback, both ends need the credentials that
+        /// `cluster-credentials` issues.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
         listen: String,
         /// Migrate the guest onward to another `receive` at this address, as soon as all of it has
@@ -159,7 +159,7 @@ fn main() -> ExitCode {
                 serves: network.tap.is_some(),
                 address,
             };
-            Running::boot(engine, &shape, &network, task)
+            Running::boot(&to, engine, &shape, &network, task)
                 .and_then(|guest| guest.send(&to, strategy.config(), faults))
         }
         Command::Receive {

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use linux_guests::output::say;
 use linux_guests::{Flavour, Net, debian};
 use live_migration::PostCopy;
+use live_migration::linux::Security;
 
 use crate::Strategy;
 use crate::demo::{Demo, milliseconds};
@@ -249,7 +250,9 @@ impl Route<'_> {
         let tap = format!("tap{}", place / 2 % 2);
         let words = [words, &["--tap", &tap]].concat();
         let options = self.demo.fault_injection_options(accident);
-        self.lan.ends[place % 2].run_in_namespace(|| self.demo.spawn_side(engine, &words, &options))
+        let mut command = self.demo.side_command(engine, &words, &options)?;
+        command.env(Security::VARIABLE, self.lan.credentials.path());
+        self.lan.ends[place % 2].run_in_namespace(|| MigrateProcess::start(&mut command))
     }
 }
 

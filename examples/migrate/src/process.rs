@@ -22,9 +22,8 @@ pub(crate) struct MigrateProcess {
 pub(crate) type Line = (u64, String);
 
 impl MigrateProcess {
-    pub(crate) fn start(arguments: &[&str]) -> Result<Self> {
-        let mut child = Command::new(std::env::current_exe()?)
-            .args(arguments)
+    pub(crate) fn start(command: &mut Command) -> Result<Self> {
+        let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -1,11 +1,7 @@
 //! The configuration that source and destination must have in common, and how they compare it.
 
-use std::path::PathBuf;
-
-use anyhow::{Context, Result};
 use clap::Args;
 use live_migration::Layout;
-use live_migration::sealed::Secret;
 use twox_hash::XxHash3_64;
 
 use crate::storage::{Drives, Storage};
@@ -21,11 +17,6 @@ pub(crate) struct GuestConfig {
     pub(crate) cpus: u8,
     #[command(flatten)]
     pub(crate) storage: Storage,
-    /// A file with a secret that source and destination share. The connection between them is
-    /// encrypted, and nobody else can send or receive the guest. To create one: head -c 32
-    /// /dev/urandom | base64 > FILE
-    #[arg(long, value_name = "FILE")]
-    secret: Option<PathBuf>,
 }
 
 impl GuestConfig {
@@ -38,23 +29,7 @@ impl GuestConfig {
     pub(crate) fn options(&self) -> Vec<String> {
         let (memory, cpus) = (self.memory.to_string(), self.cpus.to_string());
         let machine = ["--memory".to_owned(), memory, "--cpus".to_owned(), cpus];
-        let secret = self.secret.iter();
-        let secret = secret.flat_map(|file| ["--secret".to_owned(), file.display().to_string()]);
-        let machine = machine.into_iter().chain(secret);
-        machine.chain(self.storage.options()).collect()
-    }
-
-    /// The shared secret, if the connection is to be encrypted.
-    pub(crate) fn secret(&self) -> Result<Option<Secret>> {
-        let Some(file) = &self.secret else {
-            return Ok(None);
-        };
-        let text = std::fs::read(file);
-        let text = text.with_context(|| format!("cannot read the secret in {}", file.display()))?;
-        let secret = Secret::new(&text);
-        let secret =
-            secret.with_context(|| format!("{} contains no valid secret", file.display()))?;
-        Ok(Some(secret))
+        machine.into_iter().chain(self.storage.options()).collect()
     }
 
     /// Returns a fingerprint of the VM configuration. Source and destination compare it and the

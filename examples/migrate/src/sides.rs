@@ -1,15 +1,13 @@
 //! The source of a migration, and the reports and messages that source and destination print.
 
 use std::io;
-use std::net::{TcpStream, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
-use live_migration::linux::{Control, DirtyLog, End, GuestRam, Sender, SourceVmm};
-use live_migration::sealed::Secret;
-use live_migration::wire::{Refusal, SEALED_VERSION};
+use live_migration::linux::{Control, DirtyLog, End, GuestRam, Security, Sender, SourceVmm};
+use live_migration::wire::Refusal;
 use live_migration::{Accepts, Config, Failure, PageSet, Round, Section, SourcePhase};
 use serde::{Deserialize, Serialize};
 use signal_hook::consts::{SIGUSR1, SIGUSR2};
@@ -221,18 +219,22 @@ pub(crate) struct Running {
     pub(crate) ram: GuestRam,
     /// The fingerprint of the guest's configuration.
     pub(crate) machine: u64,
-    pub(crate) secret: Option<Secret>,
+    pub(crate) security: Security,
 }
 
 impl Running {
-    /// Boots a guest, and waits until it is ready to migrate.
+    /// Boots a guest, and waits until it is ready to migrate to `to`.
     pub(crate) fn boot(
+        to: &str,
         engine: EngineArg,
         shape: &GuestConfig,
         network: &Network,
         task: Task<'_>,
     ) -> Result<Self> {
-        let secret = shape.secret()?;
+        let security = Security::from_env()?;
+        security
+            .resolve(to)
+            .with_context(|| format!("cannot connect to {to}"))?;
         let drives = Drives::open(&shape.storage)?;
         let cable = HostLink::open(network)?;
         let guest = Guest::boot(engine, shape, (&drives, cable.as_ref()), task)?;
@@ -242,14 +244,14 @@ impl Running {
             guest,
             drives,
             cable,
-            secret,
+            security,
         })
     }
 
     /// Migrates the guest. If this fails, the guest continues here until it ends, and an error is
     /// returned nevertheless.
     pub(crate) fn send(self, to: &str, config: Config, faults: Faults) -> Result<()> {
-        let line = Line::new(faults, self.secret);
+        let line = Line::new(faults);
         let own = self.ram.layout(self.machine);
         let state_max = Accepts::new(own).state_max / 2 + self.drives.memory_max();
         let vmm = SourceSide {
@@ -272,7 +274,7 @@ impl Running {
             sender = sender.with_arrivals();
         }
         let began = now();
-        if let Err(stays) = reconnect_until_finished(&mut sender, &line, to) {
+        if let Err(stays) = reconnect_until_finished(&mut sender, &line, to, &self.security) {
             let why = match (stays, sender.take_error()) {
                 (MigrationFailure::Unreachable(error), _) => {
                     format!("cannot connect to {to}: {error}")
@@ -282,10 +284,6 @@ impl Running {
                     let failure = Failure::Refused(Refusal::Layout(other));
                     format!("{failure}; {}", difference(&own, &other))
                 }
-                (
-                    MigrationFailure::Failed(Failure::Refused(Refusal::Version(SEALED_VERSION))),
-                    _,
-                ) => "the destination wants a secret: both ends need the same --secret".to_owned(),
                 (MigrationFailure::Failed(failure), _) => failure.to_string(),
             };
             say(format_args!("{STAYS}{why}"));
@@ -315,10 +313,13 @@ fn reconnect_until_finished(
     sender: &mut Sender<SourceSide>,
     line: &Line,
     to: &str,
+    security: &Security,
 ) -> Result<(), MigrationFailure> {
     let (mut attempts, mut has_asked) = (0, false);
     loop {
-        let connected = connect(to).and_then(|stream| line.sending_channel(stream));
+        let connected = security
+            .dial(to, DIAL_TIMEOUT)
+            .and_then(|stream| line.sending_channel(stream));
         let unreachable = match connected {
             Ok(channel) => {
                 sender.run(vec![channel]);
@@ -377,18 +378,8 @@ fn listen_to_operator(signals: io::Result<Signals>, control: &Control) {
     }
 }
 
-/// Connects to a host by its name or address. If it does not answer, this gives up soon: after a
-/// network partition the next attempt may succeed.
-fn connect(to: &str) -> io::Result<TcpStream> {
-    let mut last = io::Error::other("the name has no address");
-    for address in to.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, Duration::from_secs(2)) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
-        }
-    }
-    Err(last)
-}
+/// An attempt ends soon, because after a network partition the next one may succeed.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Current time in nanoseconds since 1970.
 pub(crate) fn now() -> u64 {

@@ -12,13 +12,9 @@ fn remote_connection_survives_migrations_and_failures() {
     if !can_migrate() {
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret");
-    std::fs::write(&secret, "correct horse battery staple\r\n").unwrap();
     let hosts = ["demo", "--clients", "outside", "--strategy", "pre-copy"];
     let moves = ["--memory", "128", "--moves", "4", "--accidents"];
-    let secret = ["--secret", secret.to_str().unwrap()];
-    let (code, text) = cli::run(MIGRATE, &[&hosts[..], &moves, &secret].concat());
+    let (code, text) = cli::run(MIGRATE, &[&hosts[..], &moves].concat());
     if text.contains("the hosts' network namespaces need root") {
         return skip("root", &text);
     }
@@ -29,17 +25,24 @@ fn remote_connection_survives_migrations_and_failures() {
 }
 
 #[test]
-fn invalid_network_and_secret_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let short = folder.path().join("short");
-    std::fs::write(&short, "guess me\n").unwrap();
-    let short = ["receive", "--secret", short.to_str().unwrap()];
-    let (code, text) = cli::run(MIGRATE, &short);
-    assert_eq!(code, Some(1), "{text}");
-    assert!(
-        text.contains("a secret needs at least 16 random bytes"),
-        "{text}"
-    );
+fn second_address_needs_credentials() {
+    test_support::run_with_second_address(|| {
+        let address = format!("{}:7000", test_support::SECOND_ADDRESS);
+        for arguments in [
+            ["receive", "--listen", &address],
+            ["send", "--to", &address],
+        ] {
+            let (code, text) = cli::run(MIGRATE, &arguments);
+            assert!(
+                code == Some(1) && text.contains("`cluster-credentials "),
+                "{text}"
+            );
+        }
+    });
+}
+
+#[test]
+fn invalid_network_is_rejected() {
     // The interface exists, but it is not a tap device.
     cli::ends_with(1, MIGRATE, &["receive", "--tap", "lo"]);
     let tap = ["send", "--to", "127.0.0.1:1", "--tap", "tap0"];

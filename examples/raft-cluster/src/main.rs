@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use example_support::demo::event;
-use raft_node::{Client, Config, DataDir, GroupId, Node, NodeId, Tcp};
+use raft_node::{Client, Config, DataDir, GroupId, Node, NodeId, Security, Tcp};
 
 use list::List;
 
@@ -126,8 +126,9 @@ async fn node(id: NodeId, data: &Path, start: Option<Start>, members: Addresses)
     // The default of 1 s suits slower networks.
     config.election_timeout = Duration::from_millis(300);
 
+    let transport = Tcp::bind(address, Security::from_env()?)?;
     // A restarted node finds its log in the directory, and applies it to an empty list.
-    let (disk, transport) = (DataDir::open(data)?, Tcp::bind(address, None)?);
+    let disk = DataDir::open(data)?;
     let open = move |_| Ok(List::new(id));
     let node = match start {
         Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
@@ -159,12 +160,12 @@ async fn replace(old: NodeId, new: NodeId, addresses: Addresses) -> Result<()> {
     let address = addresses
         .get(&new)
         .context("--new must be the ID of an address")?;
-    let client = Client::<List>::new(CLUSTER, addresses.values(), None);
+    let client = Client::<List>::new(CLUSTER, addresses.values(), Security::from_env()?);
     Ok(client.move_member(GROUP, old, new, address).await?)
 }
 
 async fn client(first: u32, last: u32, addresses: Addresses) -> Result<()> {
-    let client = Client::<List>::new(CLUSTER, addresses.values(), None);
+    let client = Client::<List>::new(CLUSTER, addresses.values(), Security::from_env()?);
     for number in first..=last {
         // If a node fails, the client repeats the command at another. It is still applied once.
         let length = client.propose(GROUP, &number).await?;

@@ -3,6 +3,7 @@
 use example_support::cli::{fails_on_a_full_disk, run_unread};
 use example_support::demo::Ports;
 use example_support::demo_tests::{Running, assert_cleans_up_when_interrupted, assert_timeline};
+use test_support::{Hosts, assert_private, documented_commands};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-cluster");
 
@@ -56,4 +57,43 @@ fn separate_nodes_survive_a_kill_and_a_wrong_list_fails_the_check() {
     };
     let _fourth = run("node --id 4 --data 4 --start join");
     assert_eq!(run("replace --old 1 --new 4").finish().0, Some(0));
+}
+
+#[test]
+fn three_hosts_run_by_the_readme_and_only_with_its_credentials() {
+    let Some(hosts) = Hosts::new() else {
+        return;
+    };
+    let root = tempfile::tempdir().unwrap();
+    tcp_mesh::issue_credentials(&root.path().join("ours")).unwrap();
+    let start = |(host, arguments): (char, &str), credentials: &str| {
+        let home = root.path().join(host.to_string());
+        std::fs::create_dir_all(&home).unwrap();
+        let mut command = hosts.command(host, PROGRAM);
+        command.env("SOFTMETAL_CREDENTIALS", credentials);
+        Running::start_command(&mut command, &home, arguments)
+    };
+    let commands = documented_commands(include_str!("../README.md"), "raft-cluster");
+    let [a, b, c, client, new_c, replace] = commands[..] else {
+        panic!("{commands:?}");
+    };
+    let (code, printed) = start(a, "").finish();
+    assert!(
+        code == Some(1) && printed.contains("`cluster-credentials "),
+        "{printed}"
+    );
+
+    let [_a, _b, c] = [a, b, c].map(|node| start(node, "../ours"));
+    let (code, printed) = start(client, "../ours").finish();
+    assert!(
+        code == Some(0) && printed.contains("which is correct"),
+        "{printed}"
+    );
+
+    drop(c);
+    assert_private(&root.path().join("c/log"));
+    std::fs::remove_dir_all(root.path().join("c/log")).unwrap();
+    let _c = start(new_c, "../ours");
+    let (code, printed) = start(replace, "../ours").finish();
+    assert_eq!(code, Some(0), "{printed}");
 }

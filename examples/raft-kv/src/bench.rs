@@ -116,10 +116,11 @@ impl<'a> LoadGenerator<'a> {
     fn connect(args: &'a BenchArgs, leader: &str) -> Result<Self> {
         let poll = Poll::new()?;
         let count = usize::try_from(args.connections.min(args.clients))?;
-        let (tls, address) = (args.to.tls.load()?, resolve(leader)?);
+        let security = args.to.security()?;
+        let address = resolve(leader)?;
         let mut streams = Vec::new();
         for index in 0..count {
-            let mut stream = Stream::connect(leader, address, tls.as_ref())?;
+            let mut stream = Stream::connect(leader, address, &security)?;
             stream.register(poll.registry(), Token(index))?;
             let cluster = args.to.cluster.clone();
             stream.push(&Hello::Client { cluster });

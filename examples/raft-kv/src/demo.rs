@@ -44,7 +44,7 @@ pub(crate) struct DemoArgs {
     /// Write a timeline of the clients' operations to this HTML file.
     #[arg(long, default_value = "raft-kv-timeline.html", value_name = "FILE")]
     timeline: PathBuf,
-    /// Use TLS, with temporary certificates.
+    /// Use TLS also without network namespaces, with temporary credentials.
     #[arg(long)]
     tls: bool,
     /// Keep the servers' data directories in this directory.
@@ -68,7 +68,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let directory = args.keep.as_deref().unwrap_or_else(|| temporary.path());
-    fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
+    durable_files::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let namespaces = match args.cut {
         Cut::Auto => may_make_namespaces(),
         Cut::Namespaces => true,
@@ -103,7 +103,7 @@ impl Demo {
         } else {
             "on loopback"
         };
-        let speak = if self.servers.credentials.is_some() {
+        let speak = if self.servers.security.tls().is_some() {
             ", under TLS"
         } else {
             ""
@@ -278,7 +278,7 @@ impl Demo {
             addresses: self.addresses(),
             cluster: self.servers.cluster.clone(),
             timeout: 20_000,
-            tls: self.servers.tls(),
+            security: Some(self.servers.security.clone()),
         }
     }
 
@@ -374,7 +374,6 @@ impl Demo {
         let mut command = self.servers.command(id)?;
         command.args(["get", "probe", "--read", read, "--timeout", "700"]);
         command.args(["--to", &self.servers.address(id)]);
-        command.args(self.servers.tls_arguments());
         let output = command.output()?;
         let printed = String::from_utf8(output.stdout)?.trim_end().to_owned();
         Ok(output.status.success().then_some(printed))

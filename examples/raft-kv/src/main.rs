@@ -24,7 +24,7 @@ use example_support::program;
 use raft_kv::client::Client;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
 use raft_kv::server::{Misplaced, Server, Settings, raise_file_limit, resolve};
-use raft_kv::tls::Tls;
+use raft_server::Security;
 use raft_server::internal::check;
 
 /// A replicated key-value store.
@@ -132,8 +132,9 @@ struct ClientArgs {
     /// Milliseconds after which to give up.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     timeout: u64,
-    #[command(flatten)]
-    tls: TlsArgs,
+    /// The demo's own credentials.
+    #[arg(skip)]
+    security: Option<Security>,
 }
 
 /// Validates one address of a comma-separated list. Accepts the empty string, which a trailing
@@ -162,32 +163,11 @@ impl ClientArgs {
     /// Like [`client`](Self::client), but for the given servers and timeout.
     fn client_of(&self, addresses: &[String], timeout: Duration) -> Result<Client> {
         let client = Client::new(&self.cluster, addresses, timeout);
-        Ok(client.with_tls(self.tls.load()?.as_ref()))
+        Ok(client.with_security(self.security()?))
     }
-}
 
-/// Options for mutual TLS. All files are PEM.
-#[derive(Clone, Debug, Default, Args)]
-struct TlsArgs {
-    /// Use TLS, and accept only peers with a certificate from this CA.
-    #[arg(long, value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
-    tls_ca: Option<PathBuf>,
-    /// The certificate to present; a server's must name the host at which peers reach it.
-    #[arg(long, value_name = "FILE", requires = "tls_ca")]
-    tls_cert: Option<PathBuf>,
-    /// The certificate's key.
-    #[arg(long, value_name = "FILE", requires = "tls_ca")]
-    tls_key: Option<PathBuf>,
-}
-
-impl TlsArgs {
-    fn load(&self) -> Result<Option<Tls>> {
-        match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
-            (Some(authority), Some(certificate), Some(key)) => {
-                Ok(Some(Tls::from_pem(authority, certificate, key)?))
-            }
-            _ => Ok(None),
-        }
+    fn security(&self) -> Result<Security> {
+        Ok(self.security.clone().map_or_else(Security::from_env, Ok)?)
     }
 }
 
@@ -228,8 +208,6 @@ struct ServerArgs {
     /// Allow clients to inject partitions, for tests.
     #[arg(long)]
     faults: bool,
-    #[command(flatten)]
-    tls: TlsArgs,
 }
 
 fn main() -> ExitCode {
@@ -397,7 +375,7 @@ fn settings(args: &ServerArgs) -> Result<Settings> {
         election_timeout: Duration::from_millis(args.election_timeout),
         metrics: metrics.map(|address: SocketAddr| address),
         snapshot_bytes: args.snapshot_mib << 20,
-        tls: args.tls.load()?,
+        security: Security::from_env()?,
         faults: args.faults,
     })
 }

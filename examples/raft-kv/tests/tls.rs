@@ -1,19 +1,24 @@
 //! Mutual TLS between servers and clients.
 
-use std::net::TcpListener;
+use std::fs;
+use std::io::{Read, Write};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Operation, ReadConsistency};
+use raft_kv::protocol::Operation;
 use raft_kv::tls::Tls;
-use raft_server::internal::{Authority, Credentials};
+use raft_server::Security;
 use tempfile::TempDir;
-use test_support::require;
+use test_support::{
+    SECOND_ADDRESS, assert_private, openssl_credentials, require, run_with_second_address,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A cluster of two servers, so that every write needs both.
+/// A cluster of two servers on `host`, so that every write needs both. The test must have a network
+/// of its own.
 struct Pair {
     directory: TempDir,
     addresses: [String; 2],
@@ -21,52 +26,43 @@ struct Pair {
 }
 
 impl Pair {
-    fn start(credentials: Option<&Credentials>) -> Self {
-        let held = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let addresses = held
-            .each_ref()
-            .map(|held| held.local_addr().unwrap().to_string());
-        drop(held);
+    fn start(host: &str, credentials: &Path) -> Self {
         let mut pair = Self {
             directory: TempDir::new().unwrap(),
+            addresses: [7001, 7002].map(|port| format!("{host}:{port}")),
             running: Vec::new(),
-            addresses,
         };
         for id in ["1", "2"] {
             let peers = format!("1={},2={}", pair.addresses[0], pair.addresses[1]);
             let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
-            command.args(["server", "--id", id, "--peers", &peers]);
-            command.arg("--data").arg(pair.directory.path().join(id));
-            if let Some(credentials) = credentials {
-                command.arg("--tls-ca").arg(&credentials.authority);
-                command.arg("--tls-cert").arg(&credentials.certificate);
-                command.arg("--tls-key").arg(&credentials.key);
-            }
-            command.stdin(Stdio::null()).stdout(Stdio::null());
+            command.args(["server", "--id", id, "--peers", &peers, "--data", id]);
+            command.arg(format!("--metrics={SECOND_ADDRESS}:710{id}"));
+            command
+                .current_dir(&pair.directory)
+                .env(Security::VARIABLE, credentials);
+            command.stdin(Stdio::null()).stderr(Stdio::piped());
             pair.running.push(command.spawn().unwrap());
         }
         pair
     }
 
-    fn client(&self, credentials: Option<&Credentials>) -> Client {
-        let tls =
-            credentials.map(|of| Tls::from_pem(&of.authority, &of.certificate, &of.key).unwrap());
-        Client::new("raft-kv", &self.addresses, TIMEOUT).with_tls(tls.as_ref())
+    fn client(&self, security: &Security) -> Client {
+        Client::new("raft-kv", &self.addresses, TIMEOUT).with_security(security.clone())
     }
 
-    fn put(&self, credentials: Option<&Credentials>) -> Result<(), ClientError> {
-        let (key, value) = (b"colour".as_slice(), b"blue".as_slice());
-        let mut client = self.client(credentials);
-        client.write(Operation::Put { key, value })?;
-        let read = client.get(key, ReadConsistency::Linearizable)?;
-        assert_eq!(read.as_deref(), Some(value));
-        Ok(())
+    fn put(&self, security: &Security) -> Result<(), ClientError> {
+        let put = Operation::Put {
+            key: b"colour",
+            value: b"blue",
+        };
+        self.client(security).write(put).map(drop)
     }
 
-    /// The reason why a client is refused. It must be a refusal, not a timeout.
-    fn client_rejection_reason(&self, credentials: Option<&Credentials>) -> String {
-        match self.put(credentials) {
-            Err(ClientError::Refused(why)) => why,
+    /// It must be a refusal, not a timeout.
+    #[track_caller]
+    fn assert_refuses(&self, security: &Security, reason: &str) {
+        match self.put(security) {
+            Err(ClientError::Refused(why)) => assert!(why.contains(reason), "{why}"),
             other => panic!("not refused: {other:?}"),
         }
     }
@@ -80,61 +76,73 @@ impl Drop for Pair {
     }
 }
 
-#[test]
-fn only_clients_certified_by_ca_are_served() {
-    let directory = TempDir::new().unwrap();
-    let loopback = ["127.0.0.1".to_owned()];
-    let authority = Authority::new(&directory.path().join("ours")).unwrap();
-    let server = authority.certify("server", &loopback).unwrap();
-    let client = authority.certify("client", &[]).unwrap();
-    let other = Authority::new(&directory.path().join("theirs")).unwrap();
-    let stranger = other.certify("client", &loopback).unwrap();
+fn issue(directory: &Path) -> Security {
+    tcp_mesh::issue_credentials(directory).unwrap();
+    Security::Tls(Tls::from_directory(directory).unwrap())
+}
 
-    let pair = Pair::start(Some(&server));
-    pair.put(Some(&client)).unwrap();
-    let plain = pair.client_rejection_reason(None);
-    assert!(plain.contains("speaks TLS: give --tls-ca"), "{plain}");
-    let unknown = pair.client_rejection_reason(Some(&stranger));
-    assert!(unknown.contains("invalid peer certificate"), "{unknown}");
-    // This client trusts the servers' CA, but its own certificate was issued by a different CA.
-    let intruder = Credentials {
-        authority: client.authority.clone(),
-        ..stranger
-    };
-    let unwanted = pair.client_rejection_reason(Some(&intruder));
-    assert!(unwanted.contains("alert"), "{unwanted}");
+fn has_metrics(security: &Security) -> bool {
+    let mut stream = security
+        .dial(&format!("{SECOND_ADDRESS}:7101"), TIMEOUT)
+        .unwrap();
+    let mut page = Vec::new();
+    let asked = stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n");
+    asked.and_then(|()| stream.read_to_end(&mut page)).is_ok() && page.starts_with(b"HTTP/1.1 200")
 }
 
 #[test]
-fn running_servers_use_renewed_files() {
-    let directory = TempDir::new().unwrap();
-    let certify = |client: &str| {
-        let authority = Authority::new(directory.path()).unwrap();
-        let server = authority.certify("server", &["127.0.0.1".to_owned()]);
-        (server.unwrap(), authority.certify(client, &[]).unwrap())
-    };
-    let (server, old) = certify("old");
-    let pair = Pair::start(Some(&server));
-    pair.put(Some(&old)).unwrap();
-    // Certifying again replaces the CA, as well as the servers' certificate and key.
-    let (_, new) = certify("new");
-    pair.put(Some(&new)).unwrap();
-    let refusal = pair.client_rejection_reason(Some(&old));
-    assert!(refusal.contains("alert"), "{refusal}");
+fn neither_port_opens_without_credentials() {
+    run_with_second_address(|| {
+        // On loopback, it is the port of the metrics that is refused.
+        for host in [SECOND_ADDRESS, "127.0.0.1"] {
+            let mut pair = Pair::start(host, Path::new(""));
+            let server = pair.running.pop().unwrap();
+            let ended = server.wait_with_output().unwrap();
+            let errors = String::from_utf8_lossy(&ended.stderr);
+            assert!(
+                !ended.status.success() && errors.contains("`cluster-credentials "),
+                "{errors}"
+            );
+        }
+    });
+}
+
+#[test]
+fn only_holders_of_the_current_credentials_are_served_and_state_is_private() {
+    run_with_second_address(|| {
+        let root = TempDir::new().unwrap();
+        let path = |name| root.path().join(name);
+        let [ours, other] = ["ours", "other"].map(|name| issue(&path(name)));
+        let pair = Pair::start(SECOND_ADDRESS, &path("ours"));
+        pair.put(&ours).unwrap();
+        pair.assert_refuses(&Security::Loopback, "`cluster-credentials ");
+        pair.assert_refuses(&Security::Insecure, "speaks TLS");
+        pair.assert_refuses(&other, "of another cluster");
+        assert!(has_metrics(&ours));
+        assert!(!has_metrics(&other) && !has_metrics(&Security::Insecure));
+
+        pair.client(&ours).backup(&path("backup")).unwrap();
+        assert_private(&path("backup"));
+        assert_private(&pair.directory.path().join("1"));
+
+        for name in ["ca.crt", "tls.crt", "tls.key"] {
+            fs::copy(path("other").join(name), path("ours").join(name)).unwrap();
+        }
+        pair.put(&other).unwrap();
+    });
 }
 
 #[test]
 fn plaintext_server_and_wrong_host_are_reported() {
-    let directory = TempDir::new().unwrap();
-    let authority = Authority::new(directory.path()).unwrap();
-    let client = authority.certify("client", &[]).unwrap();
-    let plain = Pair::start(None).client_rejection_reason(Some(&client));
-    assert!(plain.contains("speaks plain text, not TLS"), "{plain}");
-    let elsewhere = authority
-        .certify("server", &["10.0.0.1".to_owned()])
-        .unwrap();
-    let wrong = Pair::start(Some(&elsewhere)).client_rejection_reason(Some(&client));
-    assert!(wrong.contains("not valid for name"), "{wrong}");
+    require!(program "openssl");
+    run_with_second_address(|| {
+        let directory = TempDir::new().unwrap();
+        openssl_credentials(directory.path(), "IP:10.0.0.1");
+        let client = Security::Tls(Tls::from_directory(directory.path()).unwrap());
+        Pair::start(SECOND_ADDRESS, Path::new("insecure"))
+            .assert_refuses(&client, "speaks plain text, not TLS");
+        Pair::start(SECOND_ADDRESS, directory.path()).assert_refuses(&client, "not valid for name");
+    });
 }
 
 /// Without extensions, `openssl x509 -req` issues a version 1 certificate, which is rejected.

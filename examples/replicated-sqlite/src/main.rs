@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Error, Result, ensure};
 use clap::{Parser, Subcommand};
-use raft_node::{Client, NodeId, Status};
+use raft_node::{Client, NodeId, Security, Status};
 use replicated_sqlite::{Database, Sql};
 
 const CLUSTER: &str = "replicated-sqlite";
@@ -52,13 +52,14 @@ async fn main() -> Result<()> {
     logger.parse_filters("warn").parse_default_env().init();
     let Args { nodes, role } = Args::parse();
     let addresses = nodes.iter().filter_map(|it| it.rsplit('=').next());
-    let client = Client::<Database>::new(CLUSTER, addresses, None);
+    let security = Security::from_env()?;
+    let client = Client::<Database>::new(CLUSTER, addresses, security.clone());
     let nodes = parse_nodes(&nodes)?;
     let address = |id| nodes.get(&id).context("ID is not in --nodes");
     let outcome = match role {
         Role::Execute(sql) => client.propose(GROUP, &sql.typed()).await?,
         Role::Query(sql) => client.query(GROUP, &sql.typed()).await?,
-        Role::Serve(options) => return server::serve(options, nodes).await,
+        Role::Serve(options) => return server::serve(options, nodes, security).await,
         Role::Status => return Ok(print_status(&client.status(GROUP).await?)?),
         Role::Add { id } => return Ok(client.add_member(GROUP, id, address(id)?).await?),
         Role::Remove { id } => return Ok(client.remove_member(GROUP, id).await?),

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use anyhow::{Context, Result, ensure};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use raft_node::{Config, DataDir, Group, GroupId, Node, NodeId, Tcp, backup};
+use raft_node::{Config, DataDir, Group, GroupId, Node, NodeId, Security, Tcp, backup};
 use replicated_sqlite::Database;
+use tcp_mesh::{Acceptor, Port, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{CLUSTER, GROUP};
@@ -52,7 +54,11 @@ enum Start {
     Reopen,
 }
 
-pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> Result<()> {
+pub(crate) async fn serve(
+    options: Options,
+    nodes: BTreeMap<NodeId, String>,
+    security: Security,
+) -> Result<()> {
     let is_founder = options.start == Some(Start::Bootstrap);
     ensure!(
         is_founder || options.restore.is_none(),
@@ -60,14 +66,14 @@ pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> 
     );
     // The recorder must be installed before the node starts.
     if let Some(address) = options.metrics {
-        serve_metrics(TcpListener::bind(&address).await.context(address)?)?;
+        serve_metrics(security.listen(&address).context(address)?)?;
     }
     let address = nodes.get(&options.id).context("ID is not in --nodes")?;
     let mut config = Config::new(CLUSTER, options.id, address);
     config.snapshot_bytes = options.snapshot_bytes;
     config.peers = nodes.clone();
+    let transport = Tcp::bind(address, security)?;
     let disk = DataDir::open(&options.data)?;
-    let transport = Tcp::bind(address, None)?;
     let open = opener(options.data.clone());
     let node = match options.start {
         Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
@@ -112,6 +118,8 @@ pub(crate) fn recover(data: &Path, file: &Path) -> Result<()> {
 fn serve_backups(data: &Path, group: Group<Database>) -> io::Result<()> {
     let _left_by_the_last_run = fs::remove_file(data.join(BACKUP_SOCKET));
     let listener = UnixListener::bind(data.join(BACKUP_SOCKET))?;
+    // The node writes wherever a request says, so only its own user may ask.
+    fs::set_permissions(data.join(BACKUP_SOCKET), PermissionsExt::from_mode(0o600))?;
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             let group = group.clone();
@@ -157,22 +165,27 @@ pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
 }
 
 /// Answers every HTTP request with the node's metrics.
-fn serve_metrics(listener: TcpListener) -> Result<()> {
+fn serve_metrics(port: Port) -> Result<()> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
-    let pause = Duration::from_secs(5);
-    tokio::spawn(async move {
+    let answer = |mut stream: Stream, page: String| {
+        let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n";
+        let response = format!("{head}Content-Length: {}\r\n\r\n{page}", page.len());
+        stream.socket().set_nonblocking(false)?;
+        stream
+            .socket()
+            .set_write_timeout(Some(Duration::from_secs(5)))?;
+        stream.write_all(response.as_bytes())
+    };
+    thread::spawn(move || {
+        let mut acceptor = Acceptor::new(port);
         loop {
-            let accepted = tokio::time::timeout(pause, listener.accept()).await;
-            // Rendering also drains the histograms, so it is done without a request as well.
-            let page = metrics.render();
-            let Ok(Ok((mut socket, _))) = accepted else {
-                continue;
-            };
-            tokio::spawn(tokio::time::timeout(pause, async move {
-                let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n";
-                let _request = socket.read(&mut [0; 4096]).await?;
-                socket.write_all([head, &page].concat().as_bytes()).await
-            }));
+            match acceptor.try_accept(|stream, (): &mut ()| stream.read(&mut [0; 4096])) {
+                // An error affects only this request.
+                Ok((stream, (), _)) => _ = answer(stream, metrics.render()),
+                Err(_) => thread::sleep(Duration::from_millis(20)),
+            }
+            // This drains the histograms, which would grow without requests.
+            metrics.run_upkeep();
         }
     });
     Ok(())

@@ -80,8 +80,17 @@ pub(crate) fn db_error(error: Error) -> io::Error {
 
 /// Connects to the database in `directory`, and runs `setup`.
 pub(crate) fn connect(directory: &Path, setup: &str) -> io::Result<Connection> {
-    std::fs::create_dir_all(directory)?;
-    let db = Connection::open(directory.join("db.sqlite")).map_err(db_error)?;
+    durable_files::create_dir_all(directory)?;
+    let file = directory.join("db.sqlite");
+    // SQLite would create it for all to read. Its other files get the mode of this one. Closing an
+    // existing file would release the locks of this process's other connections.
+    if !file.try_exists()? {
+        durable_files::private_options()
+            .write(true)
+            .create_new(true)
+            .open(&file)?;
+    }
+    let db = Connection::open(file).map_err(db_error)?;
     functions::accept_schema(&db).map_err(db_error)?;
     // A deferred foreign key would fail the whole batch at its commit.
     let setup = format!("PRAGMA foreign_keys = OFF; {setup}");

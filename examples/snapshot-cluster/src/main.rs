@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::Directory;
-use chandy_lamport::tcp::{Config, Error, Event, Peer};
+use chandy_lamport::tcp::{Config, Error, Event, Peer, Security};
 use clap::{Parser, Subcommand};
 use example_support::demo::event;
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,8 @@ impl Branch {
             .context("--index must be below the number of addresses")?;
         let listener =
             TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-        let config = Config::new(self.index, &self.addresses);
+        let mut config = Config::new(self.index, &self.addresses);
+        config.security = Security::from_env()?;
         let (mut peer, restored) = Peer::connect(&config, listener, Directory::open(&self.data)?)?;
         let mut state = restored.unwrap_or_else(|| State {
             balance: self.opening.into(),

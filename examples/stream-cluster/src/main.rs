@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Directory, KeyGroups};
 use clap::{Parser, Subcommand};
 use dataflow::lines::DirectoryLines;
-use dataflow::{Continuous, FileOutput, Job, MicroBatch, Processes, Program, Stopper};
+use dataflow::{Continuous, FileOutput, Job, MicroBatch, Processes, Program, Security, Stopper};
 
 /// Write each word of the input with the number of its occurrences so far.
 #[derive(Parser)]
@@ -53,9 +53,6 @@ enum Runtime {
         /// A number that all processes share, and that differs from those of earlier runs.
         #[arg(long)]
         run: u64,
-        /// The directory with ca.crt, tls.crt and tls.key. Without it, there is no TLS.
-        #[arg(long)]
-        credentials: Option<PathBuf>,
     },
 }
 
@@ -81,7 +78,6 @@ fn main() -> Result<()> {
             addresses,
             own,
             run,
-            credentials,
         } => {
             ensure!(
                 own < addresses.len(),
@@ -95,11 +91,9 @@ fn main() -> Result<()> {
                 addresses,
                 own,
                 run,
+                security: Security::from_env()?,
             };
-            match credentials {
-                Some(credentials) => processes.run_with_tls(&job, storage, &stopper, &credentials),
-                None => processes.run(&job, storage, &stopper),
-            }?;
+            processes.run(&job, storage, &stopper)?;
         }
     }
     Ok(())

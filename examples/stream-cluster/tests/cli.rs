@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use mutual_tls::Authority;
+use test_support::{Hosts, documented_commands};
 
 /// Adds a file with 250 lines, in which "to" and "be" occur twice.
 fn add_file(directory: &Path, name: &str) {
@@ -37,7 +37,7 @@ fn assert_counted(directory: &Path, files: usize) {
 }
 
 /// Runs a process for each output directory. Returns whether each succeeded, and its errors.
-fn run_processes(directory: &Path, outputs: [&str; 2], more: &[&str]) -> [(bool, String); 2] {
+fn run_processes(directory: &Path, outputs: [&str; 2], credentials: &str) -> [(bool, String); 2] {
     let listeners = [(); 2].map(|()| TcpListener::bind((host(), 0)).unwrap());
     let addresses = listeners.map(|listener| listener.local_addr().unwrap().to_string());
     let children = [0, 1].map(|own| {
@@ -48,7 +48,10 @@ fn run_processes(directory: &Path, outputs: [&str; 2], more: &[&str]) -> [(bool,
             "--own",
             &own.to_string(),
         ]);
-        command.args(more).spawn().unwrap()
+        command
+            .env("SOFTMETAL_CREDENTIALS", credentials)
+            .spawn()
+            .unwrap()
     });
     children.map(|child| {
         let ended = child.wait_with_output().unwrap();
@@ -79,32 +82,53 @@ fn job_continues_in_each_runtime() {
     run_batches("--tasks=3");
     assert_counted(directory, 2);
 
-    let authority = Authority::new("example").unwrap();
-    let issued = authority.issue("process", &[host().to_string()]).unwrap();
-    fs::write(
-        directory.join("ca.crt"),
-        authority.certificate_pem().unwrap(),
-    )
-    .unwrap();
-    fs::write(directory.join("tls.crt"), issued.certificate).unwrap();
-    fs::write(directory.join("tls.key"), issued.key).unwrap();
+    tcp_mesh::issue_credentials(&directory.join("ours")).unwrap();
     add_file(directory, "c");
-    for ended in run_processes(directory, ["output"; 2], &["--credentials=."]) {
+    for ended in run_processes(directory, ["output"; 2], "ours") {
         assert_eq!(ended, (true, String::new()));
     }
     assert_counted(directory, 3);
 
     add_file(directory, "d");
-    for (succeeded, errors) in run_processes(directory, ["output", "other"], &[]) {
+    for (succeeded, errors) in run_processes(directory, ["output", "other"], "") {
         assert!(!succeeded && errors.contains("is not shared"), "{errors}");
     }
     assert_counted(directory, 3);
-    for (succeeded, errors) in run_processes(directory, ["output"; 2], &[]) {
-        assert!(succeeded && errors.contains("have no TLS"), "{errors}");
+    for (succeeded, errors) in run_processes(directory, ["output"; 2], "") {
+        assert!(succeeded && errors.is_empty(), "{errors}");
     }
     assert_counted(directory, 4);
 
     add_file(directory, "e");
     run_batches("--tasks=1");
     assert_counted(directory, 5);
+}
+
+#[test]
+fn processes_run_on_two_hosts_by_the_docs() {
+    let Some(hosts) = Hosts::new() else {
+        return;
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let directory = directory.path();
+    tcp_mesh::issue_credentials(&directory.join("ours")).unwrap();
+    add_file(directory, "a");
+    let page = include_str!("../../../crates/dataflow/doc/clusters.md");
+    let mut children = Vec::new();
+    for (host, arguments) in documented_commands(page, "stream-cluster") {
+        if let Some(options) = arguments.strip_prefix("/shared/in /shared/out process --follow ") {
+            let mut command = hosts.command(host, env!("CARGO_BIN_EXE_stream-cluster"));
+            command
+                .args(["input", "output", "process"])
+                .args(options.split(' '));
+            command
+                .current_dir(directory)
+                .env("SOFTMETAL_CREDENTIALS", "ours");
+            children.push(command.spawn().unwrap());
+        }
+    }
+    for mut child in children {
+        assert!(child.wait().unwrap().success());
+    }
+    assert_counted(directory, 1);
 }

@@ -17,7 +17,12 @@ pub struct Running {
 impl Running {
     /// Starts `program` in `directory`, with `arguments` that are separated by spaces.
     pub fn start(program: &str, directory: &Path, arguments: &str) -> Self {
-        let mut child = Command::new(program)
+        Self::start_command(&mut Command::new(program), directory, arguments)
+    }
+
+    /// Like [`start`](Self::start), for a command with other settings.
+    pub fn start_command(command: &mut Command, directory: &Path, arguments: &str) -> Self {
+        let mut child = command
             .args(arguments.split_whitespace())
             .current_dir(directory)
             .env("TMPDIR", directory)
@@ -25,7 +30,7 @@ impl Running {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .unwrap_or_else(|error| panic!("{program}: {error}"));
+            .unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let output = BufReader::new(child.stdout.take().expect("a pipe"));
         Self { child, output }
     }

@@ -5,6 +5,8 @@ use alloc::vec::Vec;
 use core::ops::Range;
 use core::time::Duration;
 
+use tcp_mesh::Security;
+
 use super::error::Error;
 use crate::Channel;
 
@@ -19,6 +21,8 @@ pub struct Config {
     pub addresses: Vec<String>,
     /// How long the others may take to connect, and how long a write may block. Default: 60 s.
     pub timeout: Duration,
+    /// How the connections are protected. By default, only loopback addresses are allowed.
+    pub security: Security,
 }
 
 impl Config {
@@ -28,6 +32,7 @@ impl Config {
             index,
             addresses: addresses.into_iter().map(Into::into).collect(),
             timeout: Duration::from_secs(60),
+            security: Security::default(),
         }
     }
 

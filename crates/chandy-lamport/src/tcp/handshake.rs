@@ -11,8 +11,7 @@
 //! replaces another one only after it has sent a view with our incarnation.
 
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, ErrorKind};
-use std::net::{TcpListener, TcpStream};
+use std::io::{self, ErrorKind, Read};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,7 +20,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use tcp_mesh::{Acceptor, Inbox};
+use tcp_mesh::{Acceptor, Inbox, Port, Stream};
 
 use super::config::Config;
 use super::error::Error;
@@ -38,7 +37,7 @@ const CANDIDATES_MAX: usize = 256;
 /// The connections of each channel, and where all processes continue.
 pub(super) struct Connected {
     pub(super) inputs: Vec<Reader>,
-    pub(super) outputs: Vec<TcpStream>,
+    pub(super) outputs: Vec<Stream>,
     /// The newest snapshot of which every process has an intact part.
     pub(super) snapshot: SnapshotId,
     /// New snapshots get higher IDs, so that parts from different runs never form one snapshot.
@@ -55,7 +54,7 @@ struct Incoming {
 }
 
 struct Outgoing {
-    stream: TcpStream,
+    stream: Stream,
     /// The last view that was sent.
     view: Vec<u64>,
 }
@@ -64,19 +63,22 @@ struct Handshake<'a> {
     config: &'a Config,
     inventory: Inventory,
     incarnation: u64,
-    acceptor: Acceptor<TcpListener, Inbox>,
+    acceptor: Acceptor<Port, Inbox>,
     inputs: BTreeMap<Channel, Incoming>,
     /// Connections that have sent their `Hello`, but are not in `inputs` yet.
     candidates: Vec<(Channel, Incoming)>,
     /// Why the last `Hello` was refused. It may explain a timeout.
     mismatch: Option<String>,
+    /// Outputs whose TLS handshake is in progress. Waiting for it would keep two processes that
+    /// dial each other from accepting.
+    opening: BTreeMap<Channel, Stream>,
     outputs: BTreeMap<Channel, Outgoing>,
     dial_errors: BTreeMap<Channel, io::Error>,
 }
 
 pub(super) fn connect(
     config: &Config,
-    listener: TcpListener,
+    port: Port,
     inventory: Inventory,
 ) -> Result<Connected, Error> {
     let deadline = Instant::now() + config.timeout;
@@ -84,10 +86,11 @@ pub(super) fn connect(
         config,
         inventory,
         incarnation: RandomState::new().hash_one((config.index, std::process::id())),
-        acceptor: Acceptor::new(listener),
+        acceptor: Acceptor::new(port),
         inputs: BTreeMap::new(),
         candidates: Vec::new(),
         mismatch: None,
+        opening: BTreeMap::new(),
         outputs: BTreeMap::new(),
         dial_errors: BTreeMap::new(),
     };
@@ -127,21 +130,39 @@ impl Handshake<'_> {
             {
                 continue;
             }
-            match self.open(self.config.process_of(channel)) {
+            match self.open(channel) {
                 Ok(stream) => {
                     let view = Vec::new();
                     self.outputs.insert(channel, Outgoing { stream, view });
                     self.dial_errors.remove(&channel);
                 }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => drop(self.dial_errors.insert(channel, error)),
             }
         }
     }
 
-    fn open(&self, to: usize) -> io::Result<TcpStream> {
+    /// After `WouldBlock`, the next call continues the attempt.
+    fn open(&mut self, channel: Channel) -> io::Result<Stream> {
+        let to = self.config.process_of(channel);
         let timeout = self.config.timeout;
-        let stream = tcp_mesh::dial(&self.config.addresses[to], timeout.min(DIAL_TIMEOUT))?;
-        stream.set_write_timeout(Some(timeout))?;
+        let address = &self.config.addresses[to];
+        let stream = match self.opening.remove(&channel) {
+            Some(stream) => stream,
+            None => self
+                .config
+                .security
+                .dial(address, timeout.min(DIAL_TIMEOUT))?,
+        };
+        stream.socket().set_nonblocking(true)?;
+        if let Err(error) = stream.handshake() {
+            if error.kind() == ErrorKind::WouldBlock {
+                self.opening.insert(channel, stream);
+            }
+            return Err(error);
+        }
+        stream.socket().set_nonblocking(false)?;
+        stream.socket().set_write_timeout(Some(timeout))?;
         let hello = Hello {
             from: self.config.index,
             to,
@@ -236,7 +257,7 @@ impl Handshake<'_> {
         let run = hellos.fold(self.incarnation, |run, hello| run ^ hello.incarnation);
         let inputs: Vec<_> = self.inputs.into_values().map(|it| it.reader).collect();
         for reader in &inputs {
-            reader.stream.set_nonblocking(false)?;
+            reader.stream.socket().set_nonblocking(false)?;
         }
         Ok(Connected {
             inputs,
@@ -277,7 +298,7 @@ impl Incoming {
     }
 }
 
-fn read_hello(stream: &mut TcpStream, inbox: &mut Inbox) -> io::Result<Hello> {
+fn read_hello(stream: &mut Stream, inbox: &mut Inbox) -> io::Result<Hello> {
     match read_frame(stream, inbox)? {
         Envelope::Data {
             message: Packet::Hello(hello),
@@ -297,10 +318,11 @@ fn poll_packet(reader: &mut Reader) -> io::Result<Option<Packet>> {
 }
 
 /// The receiver never writes, so an output becomes readable only when it is closed.
-fn is_open(output: &TcpStream) -> bool {
-    let peeked = output
+fn is_open(mut output: &Stream) -> bool {
+    let socket = output.socket();
+    let read = socket
         .set_nonblocking(true)
-        .and_then(|()| output.peek(&mut [0]));
-    output.set_nonblocking(false).is_ok()
-        && peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        .and_then(|()| output.read(&mut [0]));
+    socket.set_nonblocking(false).is_ok()
+        && read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }

@@ -5,13 +5,15 @@
 //! them.
 
 use std::io::{self, ErrorKind};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use alloc::format;
 use alloc::vec::Vec;
+
+use tcp_mesh::Stream;
 
 use super::config::Config;
 use super::error::Error;
@@ -30,9 +32,9 @@ pub(super) enum Arrival {
 
 pub(super) struct Links {
     config: Config,
-    outputs: Vec<TcpStream>,
+    outputs: Vec<Stream>,
     /// Kept to end the threads that read them.
-    inputs: Vec<TcpStream>,
+    inputs: Vec<Stream>,
     arrivals: Receiver<(Channel, io::Result<Arrival>)>,
 }
 
@@ -40,7 +42,7 @@ impl Links {
     pub(super) fn start(
         config: &Config,
         inputs: Vec<Reader>,
-        outputs: Vec<TcpStream>,
+        outputs: Vec<Stream>,
     ) -> io::Result<Self> {
         let (sender, arrivals) = sync_channel(ARRIVALS_MAX);
         let mut links = Self {
@@ -50,7 +52,7 @@ impl Links {
             arrivals,
         };
         for (channel, reader) in inputs.into_iter().enumerate() {
-            links.inputs.push(reader.stream.try_clone()?);
+            links.inputs.push(reader.stream.clone());
             let sender = sender.clone();
             thread::Builder::new().spawn(move || forward(reader, channel, &sender))?;
         }
@@ -112,7 +114,7 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         for input in &self.inputs {
-            let _ = input.shutdown(Shutdown::Both);
+            let _ = input.socket().shutdown(Shutdown::Both);
         }
     }
 }

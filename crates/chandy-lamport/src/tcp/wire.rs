@@ -1,14 +1,14 @@
 //! What the connections carry: the frames of [`frame`], with a [`Packet`] in each data frame.
 
 use std::io::{self, ErrorKind, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 
 use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
-use tcp_mesh::Inbox;
+use tcp_mesh::{Inbox, Stream};
 
 use super::MESSAGE_MAX;
 use super::parts::Inventory;
@@ -40,28 +40,28 @@ pub(super) struct Hello {
     pub(super) inventory: Inventory,
 }
 
-pub(super) fn write_packet(stream: &TcpStream, packet: &Packet) -> io::Result<()> {
+pub(super) fn write_packet(stream: &Stream, packet: &Packet) -> io::Result<()> {
     let message = &postcard::to_vec(packet).map_err(invalid)?[..];
     let colour = SnapshotId::default();
     write_frame(stream, &Envelope::Data { colour, message })
 }
 
-pub(super) fn write_frame(mut stream: &TcpStream, envelope: &Envelope<&[u8]>) -> io::Result<()> {
+pub(super) fn write_frame(mut stream: &Stream, envelope: &Envelope<&[u8]>) -> io::Result<()> {
     let mut bytes = Vec::new();
     frame::encode(envelope, &mut bytes);
     // Nothing may follow a frame that is incomplete or missing.
     let written = stream.write_all(&bytes);
-    written.inspect_err(|_| drop(stream.shutdown(Shutdown::Both)))
+    written.inspect_err(|_| drop(stream.socket().shutdown(Shutdown::Both)))
 }
 
 /// The receiving end of a connection.
 pub(super) struct Reader {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream,
     pub(super) inbox: Inbox,
 }
 
 /// Reads a frame. After [`ErrorKind::WouldBlock`], the next call continues it.
-pub(super) fn read_frame(stream: &TcpStream, inbox: &mut Inbox) -> io::Result<Envelope<Packet>> {
+pub(super) fn read_frame(stream: &Stream, inbox: &mut Inbox) -> io::Result<Envelope<Packet>> {
     let decode = |bytes: &[u8]| frame::decode(bytes, BODY_MAX).map_err(invalid);
     Ok(match inbox.receive(stream, decode)? {
         Envelope::Data { colour, message } => {

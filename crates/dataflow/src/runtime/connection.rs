@@ -1,12 +1,11 @@
 //! A channel to another process. TCP flow control provides the backpressure.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
 
 use chandy_lamport::internal::frame::{self, FrameError};
 use chandy_lamport::{Envelope, SnapshotId};
+use tcp_mesh::Stream;
 
-use super::cipher::Cipher;
 use super::control_link::ControlLink;
 use crate::TaskError;
 use crate::body::message::Message;
@@ -15,8 +14,7 @@ use crate::job::{Decode, Divide};
 /// The sending end of a TCP channel. Sending never blocks.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    stream: TcpStream,
-    cipher: Cipher,
+    stream: Stream,
     /// The encoded frames to send. The first `sent_bytes` bytes have already been sent.
     bytes: Vec<u8>,
     sent_bytes: usize,
@@ -25,8 +23,7 @@ pub(super) struct Outgoing {
 
 /// The receiving end of a TCP channel.
 pub(super) struct Incoming {
-    stream: TcpStream,
-    cipher: Cipher,
+    stream: Stream,
     /// The receive buffer. The first `consumed` bytes have already been processed.
     bytes: Vec<u8>,
     consumed: usize,
@@ -38,11 +35,10 @@ pub(super) struct Incoming {
 
 impl Outgoing {
     pub(super) fn new(link: ControlLink, divide: Divide) -> io::Result<Self> {
-        let (stream, cipher, _) = link.into_parts();
-        stream.set_nonblocking(true)?;
+        let (stream, _) = link.into_parts();
+        stream.socket().set_nonblocking(true)?;
         Ok(Self {
             stream,
-            cipher,
             bytes: Vec::new(),
             sent_bytes: 0,
             divide,
@@ -57,8 +53,8 @@ impl Outgoing {
     pub(super) fn push(&mut self, envelope: Envelope<Message>) -> Result<u64, TaskError> {
         match envelope {
             Envelope::Data { colour, message } => return self.push_message(colour, message),
-            Envelope::Marker { id, marker } => self.push_frame(&Envelope::Marker { id, marker })?,
-            Envelope::End => self.push_frame(&Envelope::End)?,
+            Envelope::Marker { id, marker } => self.push_frame(&Envelope::Marker { id, marker }),
+            Envelope::End => self.push_frame(&Envelope::End),
         }
         Ok(1)
     }
@@ -76,15 +72,12 @@ impl Outgoing {
             return parts.map(|part| self.push_message(colour, part)).sum();
         }
         let message = &bytes[..];
-        self.push_frame(&Envelope::Data { colour, message })?;
+        self.push_frame(&Envelope::Data { colour, message });
         Ok(1)
     }
 
-    fn push_frame(&mut self, envelope: &Envelope<&[u8]>) -> Result<(), TaskError> {
-        let start = self.bytes.len();
+    fn push_frame(&mut self, envelope: &Envelope<&[u8]>) {
         frame::encode(envelope, &mut self.bytes);
-        let encrypted = self.cipher.encrypt_from(start, &mut self.bytes);
-        encrypted.map_err(TaskError::io("encrypting records"))
     }
 
     pub(super) fn flush(&mut self) -> io::Result<bool> {
@@ -110,11 +103,10 @@ impl Outgoing {
 
 impl Incoming {
     pub(super) fn new(link: ControlLink, decode: Decode) -> io::Result<Self> {
-        let (stream, cipher, bytes) = link.into_parts();
-        stream.set_nonblocking(true)?;
+        let (stream, bytes) = link.into_parts();
+        stream.socket().set_nonblocking(true)?;
         Ok(Self {
             stream,
-            cipher,
             bytes,
             consumed: 0,
             read: vec![0; READ_BYTES],
@@ -157,7 +149,7 @@ impl Incoming {
         match self.stream.read(&mut self.read) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
             Ok(read) => {
-                self.cipher.decrypt(&self.read[..read], &mut self.bytes)?;
+                self.bytes.extend_from_slice(&self.read[..read]);
                 Ok(true)
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),

@@ -1,7 +1,6 @@
 //! Control messages between the processes of a job, sent as checksummed frames.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use chandy_lamport::internal::frame;
@@ -9,8 +8,8 @@ use chandy_lamport::manifest::{Part, Task as TaskId};
 use chandy_lamport::{Envelope, Event, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tcp_mesh::Stream;
 
-use super::cipher::Cipher;
 use super::snapshot_writer::WriteResult;
 use super::stopper::Ended;
 use super::termination::MessageCounts;
@@ -72,35 +71,25 @@ pub(super) enum FollowerMessage {
 /// A connection for control messages.
 #[derive(Debug)]
 pub(super) struct ControlLink {
-    stream: TcpStream,
-    cipher: Cipher,
+    stream: Stream,
     bytes: Vec<u8>,
 }
 
 impl ControlLink {
-    /// Wraps a blocking stream, on which the TLS handshake, if there is one, has just ended.
-    pub(super) fn new(stream: TcpStream, cipher: Cipher) -> io::Result<Self> {
-        // The first message may have arrived together with the end of the handshake.
-        let mut bytes = Vec::new();
-        cipher.decrypt(&[], &mut bytes)?;
-        Ok(Self {
+    pub(super) fn new(stream: Stream) -> Self {
+        Self {
             stream,
-            cipher,
-            bytes,
-        })
+            bytes: Vec::new(),
+        }
     }
 
-    pub(super) fn stream(&self) -> &TcpStream {
+    pub(super) fn stream(&self) -> &Stream {
         &self.stream
     }
 
     /// Clones the connection, so that another thread can send on it.
-    pub(super) fn clone_sender(&self) -> io::Result<Self> {
-        Ok(Self {
-            stream: self.stream.try_clone()?,
-            cipher: self.cipher.clone(),
-            bytes: Vec::new(),
-        })
+    pub(super) fn clone_sender(&self) -> Self {
+        Self::new(self.stream.clone())
     }
 
     pub(super) fn send(&mut self, what: &impl Serialize) -> io::Result<()> {
@@ -110,7 +99,6 @@ impl ControlLink {
         };
         let mut bytes = Vec::new();
         frame::encode(&envelope, &mut bytes);
-        self.cipher.encrypt_from(0, &mut bytes)?;
         self.stream.write_all(&bytes)
     }
 
@@ -132,7 +120,7 @@ impl ControlLink {
             }
             match self.stream.read(&mut read) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-                Ok(count) => self.cipher.decrypt(&read[..count], &mut self.bytes)?,
+                Ok(count) => self.bytes.extend_from_slice(&read[..count]),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
@@ -142,12 +130,12 @@ impl ControlLink {
     /// Closes the connection, which ends all pending reads on it.
     pub(super) fn shutdown(&self) {
         // The socket may be closed already.
-        _ = self.stream.shutdown(std::net::Shutdown::Both);
+        _ = self.stream.socket().shutdown(std::net::Shutdown::Both);
     }
 
     /// Returns the connection, and the bytes received after the last message.
-    pub(super) fn into_parts(self) -> (TcpStream, Cipher, Vec<u8>) {
-        (self.stream, self.cipher, self.bytes)
+    pub(super) fn into_parts(self) -> (Stream, Vec<u8>) {
+        (self.stream, self.bytes)
     }
 }
 

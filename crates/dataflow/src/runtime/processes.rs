@@ -9,17 +9,16 @@
 mod handshake;
 mod rendezvous;
 mod storage_probe;
-#[cfg(feature = "processes-tls")]
-mod tls;
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
-use std::sync::{Arc, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chandy_lamport::{Manifest, SnapshotId, Storage};
+use tcp_mesh::Security;
 
 use super::any_storage::AnyStorage;
 use super::channel::connection_error;
@@ -35,7 +34,6 @@ use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
 use crate::input::Told;
 use crate::restore::recovery;
 use crate::{Job, TaskError};
-use handshake::StartTls;
 use rendezvous::Rendezvous;
 
 /// One of several processes that run a job together. All of them must have the same job and access
@@ -54,6 +52,9 @@ pub struct Processes {
     /// An ID that all processes of this run share. It must differ from earlier runs, so that stale
     /// processes are rejected.
     pub run: u64,
+    /// How the connections are protected. Addresses beyond loopback need credentials, which
+    /// [`Security::from_env`] loads.
+    pub security: Security,
 }
 
 impl Processes {
@@ -63,28 +64,21 @@ impl Processes {
     /// When the job finishes or stops with a savepoint, this returns only after all processes have
     /// stopped their tasks. It waits at most 30 seconds for a process that sends nothing.
     ///
-    /// The connections are neither encrypted nor authenticated, and a warning says so. With the
-    /// feature `processes-tls`, use `run_with_tls` instead.
-    ///
     /// # Errors
     ///
     /// Fails if a task or the storage fails in any process, if the processes do not share their
-    /// storage or have different graphs, or if a process dies or does not connect.
+    /// storage or have different graphs, if a process dies or does not connect, or if an address
+    /// needs credentials.
     ///
     /// # Panics
     ///
     /// Panics if `own` is not a valid index into `addresses`.
-    pub fn run<S>(&self, job: &Job, storage: S, stopper: &Stopper) -> Result<Report, TaskError>
+    pub fn run<S>(&self, job: &Job, mut storage: S, stopper: &Stopper) -> Result<Report, TaskError>
     where
         S: Storage + Send,
         S::Error: std::fmt::Display,
     {
-        static WARNING: Once = Once::new();
-        if self.addresses.len() > 1 {
-            WARNING.call_once(|| log::warn!("{NO_TLS_WARNING}"));
-        }
-        let mut storage = storage;
-        self.run_erased(job, AnyStorage::new(&mut storage), stopper, None)
+        self.run_erased(job, AnyStorage::new(&mut storage), stopper)
     }
 
     fn run_erased(
@@ -92,13 +86,12 @@ impl Processes {
         job: &Job,
         storage: AnyStorage<'_>,
         stopper: &Stopper,
-        tls: Option<&StartTls<'_>>,
     ) -> Result<Report, TaskError> {
         let mut job = recovery::prepare_job(job, &storage);
         if self.own != 0 {
             job.inputs = job.inputs.remote();
         }
-        let rendezvous = Rendezvous::listen(self, &job, stopper, tls)?;
+        let rendezvous = Rendezvous::listen(self, &job, stopper)?;
         if self.own == 0 {
             self.run_leader(&rendezvous, storage)
         } else {
@@ -163,7 +156,7 @@ impl Processes {
             );
             let mut others = Vec::new();
             for (process, control) in (1..).zip(&mut controls) {
-                let sender = control.clone_sender().map_err(connection_error)?;
+                let sender = control.clone_sender();
                 let (commands, command_receiver) = mpsc::channel();
                 others.push(commands);
                 scope.spawn(move || forward_to_follower(job, process, sender, &command_receiver));
@@ -213,7 +206,7 @@ impl Processes {
                 &event_sender,
             );
             drop(event_sender);
-            let mut sender = control.clone_sender().map_err(connection_error)?;
+            let mut sender = control.clone_sender();
             let (command_sender, commands) = mpsc::channel();
             scope.spawn(move || forward_commands(job, control, &command_sender));
             let mut follower = Follower {
@@ -448,8 +441,6 @@ fn process_lost(process: usize) -> TaskError {
     TaskError::io(format!("process {process} has failed or is gone"))(reason)
 }
 
-const NO_TLS_WARNING: &str = "the processes have no TLS, so anyone who reaches their ports can \
-    read and forge records. Use Processes::run_with_tls";
 const TICK: Duration = Duration::from_millis(1);
 /// A process that sends nothing for this long is considered lost.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -58,7 +58,8 @@ impl MarkedLog {
 
     fn renew(&self) -> io::Result<()> {
         let new = self.mark.with_extension("new");
-        let mut file = File::create(&new)?;
+        let mut options = durable_files::private_options();
+        let mut file = options.write(true).create(true).truncate(true).open(&new)?;
         if let Some(created) = creation_nanos(&file) {
             file.write_all(format!("{created}\n").as_bytes())?;
         }

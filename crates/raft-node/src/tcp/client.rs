@@ -9,6 +9,7 @@ use std::{fmt, io};
 
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
+use tcp_mesh::Security;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -16,9 +17,7 @@ use super::listener::Answer;
 use super::stream::{Connection, Role, encode, write_frames};
 use crate::host::request::Operation;
 use crate::host::{Request, Response};
-use crate::internal::random;
 use crate::replica::CommandId;
-use crate::tls::Tls;
 use crate::{Error, GroupId, NodeId, StateMachine, Status};
 
 /// The maximum age of a cached commit index. An older index could predate the eviction of a
@@ -37,9 +36,10 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// and skips the nodes of others. After a restore, create a new client.
 ///
 /// ```no_run
-/// # use raft_node::{Client, StateMachine};
-/// # async fn vote<Votes: StateMachine<Command = String>>() -> Result<(), raft_node::Error> {
-/// let client = Client::<Votes>::new("poll", ["db1:7000", "db2:7000", "db3:7000"], None);
+/// # use raft_node::{Client, Security, StateMachine};
+/// # type Failure = Box<dyn std::error::Error>;
+/// # async fn vote<Votes: StateMachine<Command = String>>() -> Result<(), Failure> {
+/// let client = Client::<Votes>::new("poll", ["db1:7000", "db2:7000"], Security::from_env()?);
 /// let count = client.propose(1, &"Ada".to_owned()).await?;
 /// # Ok(()) }
 /// ```
@@ -52,7 +52,7 @@ pub struct Client<M> {
 struct Inner {
     cluster: Arc<str>,
     addresses: Vec<String>,
-    tls: Option<Tls>,
+    security: Security,
     state: Mutex<State>,
 }
 
@@ -88,17 +88,17 @@ struct Link {
 
 impl<M: StateMachine> Client<M> {
     /// Creates a client of the nodes at `addresses`, which it tries in this order. It connects at
-    /// the first request.
+    /// the first request. `security` is a [`Security`], or an optional [`Tls`](crate::tls::Tls).
     pub fn new(
         cluster: &str,
         addresses: impl IntoIterator<Item: Into<String>>,
-        tls: Option<Tls>,
+        security: impl Into<Security>,
     ) -> Self {
         let addresses = addresses.into_iter().map(Into::into).collect();
         let inner = Arc::new(Inner {
             cluster: cluster.into(),
             addresses,
-            tls,
+            security: security.into(),
             state: Mutex::default(),
         });
         Self {
@@ -244,7 +244,10 @@ impl Inner {
 
     fn next_command(&self, group: GroupId, committed_before: u64) -> io::Result<CommandId> {
         let mut state = self.state.lock();
-        let (session, sequence) = (state.session.map_or_else(random, Ok)?, state.last_id + 1);
+        let (session, sequence) = (
+            state.session.map_or_else(getrandom::u64, Ok)?,
+            state.last_id + 1,
+        );
         (state.session, state.last_id) = (Some(session), sequence);
         let pending = &mut state.groups.entry(group).or_default().pending;
         let first_pending = pending.first().copied().unwrap_or(sequence);
@@ -393,15 +396,15 @@ impl Inner {
     fn connect(&self, node: usize) -> Link {
         let (frames, mut unsent) = mpsc::unbounded_channel();
         let waiting = Arc::new(Mutex::new(Some(FxHashMap::default())));
-        let (address, tls, cluster) = (
+        let (address, security, cluster) = (
             self.addresses[node].clone(),
-            self.tls.clone(),
+            self.security.clone(),
             self.cluster.clone(),
         );
         let requests = OpenRequests(waiting.clone());
         tokio::spawn(async move {
             let Connection { mut reader, writer } =
-                match Connection::open(&address, tls.as_ref(), &cluster, Role::Client).await {
+                match Connection::open(&address, &security, &cluster, Role::Client).await {
                     Ok(connection) => connection,
                     Err(error) => return requests.fail(&Error::Unavailable(error.to_string())),
                 };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
+use tcp_mesh::Security;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
@@ -12,7 +13,6 @@ use tokio::time::sleep;
 use super::stream::{Connection, Role, STALL_TIMEOUT, encode, write_frames};
 use crate::host::Response;
 use crate::node::Responder;
-use crate::tls::Tls;
 use crate::{Error, Inbox, frame};
 
 /// The limit on a client's open requests, in semaphore permits. Each request takes one permit, and
@@ -25,7 +25,7 @@ pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox) {
+pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inbox) {
     // Limit connections to half of the file descriptors, because the log needs some too. Clients
     // get half of the connections, so that they cannot lock out peers.
     let descriptors = getrlimit(Resource::Nofile)
@@ -47,10 +47,12 @@ pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox
                 continue;
             }
         };
-        let (tls, inbox, clients) = (tls.clone(), inbox.clone(), clients.clone());
+        let security = security.clone();
+        let inbox = inbox.clone();
+        let clients = clients.clone();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
-            if let Err(error) = serve(socket, tls.as_ref(), &inbox, &clients).await {
+            if let Err(error) = serve(socket, &security, &inbox, &clients).await {
                 log::debug!("the connection from {from} has ended: {error}");
             }
             drop(permit);
@@ -60,11 +62,11 @@ pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox
 
 async fn serve(
     socket: TcpStream,
-    tls: Option<&Tls>,
+    security: &Security,
     inbox: &Inbox,
     clients: &Semaphore,
 ) -> io::Result<()> {
-    let (mut connection, role) = Connection::accept(socket, tls, &inbox.cluster).await?;
+    let (mut connection, role) = Connection::accept(socket, security, &inbox.cluster).await?;
     let client = role.and_then(|role| match role {
         Role::Peer => Ok(None),
         Role::Client => clients

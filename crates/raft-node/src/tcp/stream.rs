@@ -6,6 +6,8 @@ use std::time::Duration;
 use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tcp_mesh::Security;
+use tcp_mesh::tls::{explain_error, server_name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -14,8 +16,6 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::error::prefix_error_with;
 use crate::frame;
-use crate::internal::{describe_error, server_name};
-use crate::tls::Tls;
 
 /// A connection ends after this time without progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,13 +38,14 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) async fn open(
         address: &str,
-        tls: Option<&Tls>,
+        security: &Security,
         cluster: &str,
         role: Role,
     ) -> io::Result<Self> {
         let open = async {
             let socket = configure(TcpStream::connect(address).await?)?;
-            let mut connection = match tls {
+            security.check(socket.peer_addr()?)?;
+            let mut connection = match security.tls() {
                 Some(tls) => Self::new(
                     TlsConnector::from(tls.client_config())
                         .connect(server_name(address)?, socket)
@@ -63,11 +64,11 @@ impl Connection {
     /// or refused.
     pub(super) async fn accept(
         socket: TcpStream,
-        tls: Option<&Tls>,
+        security: &Security,
         cluster: &str,
     ) -> io::Result<(Self, Result<Role, String>)> {
         handshake(async {
-            let mut connection = match tls {
+            let mut connection = match security.tls() {
                 Some(tls) => Self::new(
                     TlsAcceptor::from(tls.server_config())
                         .accept(configure(socket)?)
@@ -110,22 +111,16 @@ async fn handshake<T>(steps: impl Future<Output = io::Result<T>>) -> io::Result<
     let result = timeout(STALL_TIMEOUT, steps)
         .await
         .map_err(|_| io::ErrorKind::TimedOut)?;
-    result.map_err(
-        |error| match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(tls) => io::Error::new(error.kind(), format!("TLS: {}", describe_error(tls))),
-            None if matches!(
+    result.map_err(|error| {
+        let error = explain_error(error);
+        match error.kind() {
+            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => io::Error::new(
                 error.kind(),
-                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
-            ) =>
-            {
-                io::Error::new(
-                    error.kind(),
-                    "the handshake has failed: the connection was cut, or only one side uses TLS",
-                )
-            }
-            None => error,
-        },
-    )
+                "the handshake has failed: the connection was cut, or only one side uses TLS",
+            ),
+            _ => error,
+        }
+    })
 }
 
 /// Sets the socket's options. The user timeout closes a stalled connection, because after a

@@ -94,6 +94,7 @@ impl Process {
         };
         let mut child = Command::new(build_directory().join(program))
             .args(arguments)
+            .current_dir(log.parent().unwrap())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(log).unwrap())

@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use metrics::{Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
+use raft_node::tls::Tls;
 use raft_node::{
     Client, Config, Context, DataDir, Node, SnapshotReader, SnapshotWriter, StateMachine, Tcp,
 };
@@ -153,6 +154,13 @@ impl metrics::Recorder for Recorder {
     }
 }
 
+/// Loads the credentials in the working directory, if there are any.
+fn tls() -> io::Result<Option<Tls>> {
+    let [authority, certificate, key] = ["ca.crt", "tls.crt", "tls.key"].map(Path::new);
+    let load = || Tls::from_pem(authority, certificate, key);
+    key.exists().then(load).transpose()
+}
+
 async fn start(id: u64, address: &str, directory: &str) -> Result<Node<Counter>> {
     let mut config = Config::new(CLUSTER, id, address);
     // The test decides who leads, also on a busy host.
@@ -161,7 +169,7 @@ async fn start(id: u64, address: &str, directory: &str) -> Result<Node<Counter>>
     config.digest_interval = Duration::from_millis(500);
     config.snapshot_bytes = 4 << 10;
     config.segment_bytes = 256 << 10;
-    let (disk, transport) = (DataDir::open(directory)?, Tcp::bind(address, None)?);
+    let (disk, transport) = (DataDir::open(directory)?, Tcp::bind(address, tls()?)?);
     let directory = PathBuf::from(directory);
     let open = move |group| Counter::open(&directory, group);
     Ok(Node::start(config, disk, transport, open).await?)
@@ -227,7 +235,7 @@ async fn main() -> Result<()> {
             serve(async |words| operate(&node, words).await).await
         }
         ["client", ref addresses @ ..] => {
-            let client = Client::new(CLUSTER, addresses.iter().copied(), None)
+            let client = Client::new(CLUSTER, addresses.iter().copied(), tls()?)
                 .with_retry_timeout(Duration::from_secs(90));
             serve(async |words| request(&client, words).await).await
         }

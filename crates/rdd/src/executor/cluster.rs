@@ -5,7 +5,6 @@
 //! that is, each result of an action or of [`Context::on_driver`]. A worker replays these steps
 //! until it reaches the action that its task belongs to.
 
-mod connection;
 mod credentials;
 mod driver;
 pub mod protocol;
@@ -69,8 +68,9 @@ impl Cluster {
     /// Connects to `ballista://HOST:PORT`. The cluster keeps the data of this process until the
     /// process exits.
     ///
-    /// The TLS credentials are in `$RDD_CREDENTIALS`, or else in `~/.config/rdd-ballista`, where
-    /// `rdd-ballista cluster` creates them.
+    /// The connection always uses TLS. The credentials are in the directory that
+    /// `SOFTMETAL_CREDENTIALS` names, which the command `cluster-credentials` creates. Without that
+    /// variable, they are in `~/.config/rdd-ballista`, where a cluster on loopback creates them.
     ///
     /// # Errors
     ///

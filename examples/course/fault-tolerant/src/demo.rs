@@ -290,7 +290,10 @@ impl Demo {
                 }
             }
             let (members, own) = (members.join(","), own.to_string());
-            let place = ["--members", &members, "--member", &own];
+            let first_start = self.arbiter.path().join(format!("first-start-{own}"));
+            std::fs::write(&first_start, "")?;
+            let first_start = format!("--first-start={}", first_start.display());
+            let place = ["--members", &members, "--member", &own, &first_start];
             self.add_host(&[&place[..], &["--memory", &memory, "--cpus", &cpus]].concat())?;
         }
         let (leader, _) = self.cluster_leader(0)?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use vm_failover::network::Cable;
-use vm_failover::{Cluster, Faults, Host, Pair};
+use vm_failover::{Cluster, Faults, Host, Pair, Security};
 
 use crate::disk;
 use crate::guest::GuestConfig;
@@ -36,17 +36,20 @@ pub(crate) struct HostArgs {
     /// copy of the other host's disk. The hosts of a cluster start with copies of one image.
     #[arg(long, value_name = "FILE")]
     pub(crate) disk: Option<PathBuf>,
-    /// Address to listen on for hosts that join. Anyone who can connect gets the whole guest: use a
-    /// trusted network only.
+    /// Address to listen on for hosts that join. Beyond loopback, all hosts need the credentials
+    /// that `cluster-credentials` issues.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
     pub(crate) listen: String,
     /// Addresses of all hosts of a cluster, the same list for each. The log is then a Raft log: its
     /// leader leads the guest, and no arbiter is used.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', num_args = 1.., requires = "member", conflicts_with_all = ["arbiter", "join", "listen", "no_output_rule", "flip"])]
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', num_args = 1.., requires_all = ["member", "first_start"], conflicts_with_all = ["arbiter", "join", "listen", "no_output_rule", "flip"])]
     pub(crate) members: Vec<String>,
     /// This host's index in that list, from 0.
     #[arg(long, value_name = "NUMBER", requires = "members")]
     pub(crate) member: Option<usize>,
+    /// A file that you create to let a cluster boot a new guest. The host deletes it.
+    #[arg(long, value_name = "FILE", requires = "members")]
+    pub(crate) first_start: Option<PathBuf>,
     /// Maximum length of a cluster's log in MiB, before it is replaced by a copy of the guest.
     #[arg(long, value_name = "MIB", default_value_t = 64, requires = "members", value_parser = clap::value_parser!(u64).range(1..=1024))]
     pub(crate) log: u64,
@@ -148,10 +151,12 @@ pub(crate) fn run(args: &HostArgs) -> Result<()> {
     host.disk.clone_from(&args.disk);
     host.silence = Duration::from_millis(args.silence);
     host.lag = Duration::from_millis(args.lag);
-    match args.member {
-        Some(member) => host.run_member(&Cluster {
+    host.security = Security::from_env()?;
+    match args.member.zip(args.first_start.clone()) {
+        Some((member, first_start)) => host.run_member(&Cluster {
             members: args.members.clone(),
             member,
+            first_start,
             log_bytes: args.log << 20,
         })?,
         None => host.run_pair(&args.pair()?)?,

@@ -10,7 +10,8 @@ use anyhow::{Context, Result, ensure};
 use checked_unpack::Compression;
 use dataflow::lines::Rotation;
 use dataflow::{
-    Lines as FileLines, PipedLines, Program, Record, Source, Stream, TcpLines, Time, Timing,
+    Lines as FileLines, PipedLines, Program, Record, Security, Source, Stream, TcpLines, Time,
+    Timing,
 };
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -48,6 +49,7 @@ type Parse<'a, T> = &'a dyn Fn(&str) -> Option<(Time, T)>;
 /// Lines received over TCP are written to a log before they are processed.
 struct Socket {
     listener: Arc<TcpListener>,
+    security: Security,
     log: PathBuf,
     /// The directory of this log, if it is temporary.
     _folder: Option<TempDir>,
@@ -55,30 +57,34 @@ struct Socket {
 
 impl Socket {
     fn open(address: SocketAddr, keep: Option<&PathBuf>) -> Result<Self> {
+        let security = Security::from_env()?;
+        security.check(address)?;
         let listener = TcpListener::bind(address).with_context(|| address.to_string())?;
         eprintln!("live: listening on {}", listener.local_addr()?);
         let (folder, path) = match keep {
             Some(folder) => (None, folder.clone()),
             None => {
                 let folder = tempfile::tempdir()?;
-                let path = folder.path().to_owned();
+                let path = folder.path().join("state");
                 (Some(folder), path)
             }
         };
-        fs::create_dir_all(&path).with_context(|| path.display().to_string())?;
         let socket = Self {
             listener: Arc::new(listener),
+            security,
             log: path.join("received"),
             _folder: folder,
         };
-        open_tcp_lines(&socket.listener, &socket.log)
+        open_tcp_lines(&socket.listener, &socket.log, &socket.security)
             .with_context(|| socket.log.display().to_string())?;
         Ok(socket)
     }
 }
 
-fn open_tcp_lines(listener: &TcpListener, log: &Path) -> io::Result<TcpLines> {
-    Ok(TcpLines::new(listener.try_clone()?, log)?.plain().lossy())
+fn open_tcp_lines(listener: &TcpListener, log: &Path, security: &Security) -> io::Result<TcpLines> {
+    Ok(TcpLines::new(listener.try_clone()?, log, security)?
+        .plain()
+        .lossy())
 }
 
 /// Opens `path` and determines how to read it: as a regular file, as a pipe that can be read only
@@ -179,10 +185,18 @@ impl Input {
     ) -> Result<Stream<(Time, T)>> {
         let timing = self.event_time_config(&parse)?;
         let lines = match &self.origin {
-            Origin::Socket(Socket { listener, log, .. }) => {
-                let (listener, log) = (listener.clone(), log.clone());
+            Origin::Socket(Socket {
+                listener,
+                log,
+                security,
+                ..
+            }) => {
+                let listener = listener.clone();
+                let log = log.clone();
+                let security = security.clone();
                 program.source("lines", 1, 256, move |_| {
-                    open_tcp_lines(&listener, &log).expect("this was possible a moment ago")
+                    open_tcp_lines(&listener, &log, &security)
+                        .expect("this was possible a moment ago")
                 })
             }
             Origin::Topic(topic) => topic.add_source(program, &self.lines),

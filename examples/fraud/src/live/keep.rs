@@ -1,6 +1,6 @@
 //! The `--keep` directory, which holds the answers and the state for the next run.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -29,8 +29,8 @@ impl Pauses {
             lines.complete |= !lines.follow && lines.from.listen.is_none();
             return Ok(Self(Some(marker)));
         }
-        fs::create_dir_all(folder)
-            .and_then(|()| File::create(marker))
+        durable_files::create_dir_all(folder)
+            .and_then(|()| create_marker(&marker))
             .with_context(|| folder.display().to_string())?;
         Ok(Self(None))
     }
@@ -38,7 +38,7 @@ impl Pauses {
     /// Records that the run has ended normally.
     pub(crate) fn record_normal_end(self) -> Result<()> {
         if let Some(marker) = self.0 {
-            File::create(&marker).with_context(|| marker.display().to_string())?;
+            create_marker(&marker).with_context(|| marker.display().to_string())?;
         }
         Ok(())
     }
@@ -61,3 +61,10 @@ fn has_snapshots(folder: &Path) -> bool {
 }
 
 const MARKER: &str = "continues";
+
+fn create_marker(path: &Path) -> std::io::Result<File> {
+    durable_files::private_options()
+        .append(true)
+        .create(true)
+        .open(path)
+}

@@ -1,17 +1,17 @@
 //! Runs the servers as processes, each in its own network namespace if that is permitted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::env;
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use raft_server::internal::{Authority, Credentials, flip_a_bit};
-
-use crate::TlsArgs;
+use raft_server::Security;
+use raft_server::internal::flip_a_bit;
+use raft_server::tls::Tls;
+use tempfile::TempDir;
 
 pub(crate) struct Processes {
     directory: PathBuf,
@@ -20,7 +20,8 @@ pub(crate) struct Processes {
     running: BTreeMap<u64, Child>,
     net: Option<Net>,
     /// The credentials that all servers and clients use, if TLS is on.
-    pub(crate) credentials: Option<Credentials>,
+    credentials: Option<TempDir>,
+    pub(crate) security: Security,
 }
 
 impl Processes {
@@ -40,9 +41,12 @@ impl Processes {
             };
             addresses.insert(id, address);
         }
-        let credentials = tls
-            .then(|| issue_certificate(directory, addresses.values()))
-            .transpose()?;
+        let credentials = (tls || namespaces).then(tempfile::tempdir).transpose()?;
+        let mut security = Security::Loopback;
+        if let Some(credentials) = &credentials {
+            tcp_mesh::issue_credentials(credentials.path())?;
+            security = Security::Tls(Tls::from_directory(credentials.path())?);
+        }
         Ok(Self {
             directory: directory.to_path_buf(),
             cluster: format!("demo-{}", process::id()),
@@ -50,34 +54,8 @@ impl Processes {
             running: BTreeMap::new(),
             net,
             credentials,
+            security,
         })
-    }
-
-    pub(crate) fn tls(&self) -> TlsArgs {
-        let credentials = self.credentials.as_ref();
-        TlsArgs {
-            tls_ca: credentials.map(|credentials| credentials.authority.clone()),
-            tls_cert: credentials.map(|credentials| credentials.certificate.clone()),
-            tls_key: credentials.map(|credentials| credentials.key.clone()),
-        }
-    }
-
-    /// The TLS options as arguments for a child process.
-    pub(crate) fn tls_arguments(&self) -> Vec<OsString> {
-        let TlsArgs {
-            tls_ca,
-            tls_cert,
-            tls_key,
-        } = self.tls();
-        let all = [
-            ("--tls-ca", tls_ca),
-            ("--tls-cert", tls_cert),
-            ("--tls-key", tls_key),
-        ];
-        let given = all
-            .into_iter()
-            .filter_map(|(name, file)| Some([name.into(), file?.into()]));
-        given.flatten().collect()
     }
 
     pub(crate) fn address(&self, id: u64) -> String {
@@ -108,7 +86,6 @@ impl Processes {
         command.args(["--id", &id.to_string(), "--cluster", &self.cluster]);
         command.args(["--peers", &peers.join(",")]);
         command.arg("--data").arg(self.data_dir(id));
-        command.args(self.tls_arguments());
         if id > first {
             command.arg("--join");
         }
@@ -127,7 +104,7 @@ impl Processes {
     /// A command that runs this program in the server's network namespace.
     pub(crate) fn command(&self, id: u64) -> Result<Command> {
         let program = env::current_exe()?;
-        Ok(match &self.net {
+        let mut command = match &self.net {
             Some(net) => {
                 let mut command = Command::new("ip");
                 command
@@ -136,7 +113,12 @@ impl Processes {
                 command
             }
             None => Command::new(program),
-        })
+        };
+        match &self.credentials {
+            Some(credentials) => command.env(Security::VARIABLE, credentials.path()),
+            None => command.env_remove(Security::VARIABLE),
+        };
+        Ok(command)
     }
 
     /// Kills a server with SIGKILL.
@@ -180,17 +162,6 @@ impl Processes {
         });
         logs.collect()
     }
-}
-
-/// Issues one certificate that is valid for all the servers' hosts.
-fn issue_certificate<'a>(
-    directory: &Path,
-    addresses: impl Iterator<Item = &'a String>,
-) -> Result<Credentials> {
-    let hosts = addresses.filter_map(|address| address.rsplit_once(':'));
-    let hosts: BTreeSet<_> = hosts.map(|(host, _)| host.to_owned()).collect();
-    let authority = Authority::new(&directory.join("tls"))?;
-    authority.certify("anybody", &Vec::from_iter(hosts))
 }
 
 impl Drop for Processes {

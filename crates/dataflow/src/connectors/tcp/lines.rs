@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use plain_lines::TextError;
+use tcp_mesh::{Listener, Port, Security};
 
 use super::sender::Sender;
 use super::{CHUNK_MAX, HEADER, is_temporary};
@@ -36,7 +37,7 @@ pub struct TcpByteLines {
 /// Writes received lines to a log.
 #[derive(Debug)]
 struct Receiver {
-    listener: TcpListener,
+    port: Port,
     senders: Vec<Sender>,
     plain: bool,
     /// Whether received lines are checked for invalid UTF-8. Applies only if `plain` is set.
@@ -51,16 +52,21 @@ struct Receiver {
 
 impl TcpLines {
     /// Creates a source that accepts senders on `listener` and appends their lines to the file
-    /// `log`. The file is created if it does not exist.
+    /// `log`. The file is created for this user alone if it does not exist.
     ///
     /// # Errors
     ///
-    /// Fails on an I/O error.
-    pub fn new(listener: TcpListener, log: &Path) -> io::Result<Self> {
-        listener.set_nonblocking(true)?;
+    /// Fails on an I/O error, or if `listener` is beyond loopback and there are no credentials.
+    pub fn new(listener: TcpListener, log: &Path, security: &Security) -> io::Result<Self> {
+        let port = security.adopt(listener)?;
+        // The log is state. `FileOutput` would create it as an output for others to read.
+        durable_files::create_dir_all(durable_files::parent_dir(log))?;
+        let mut options = durable_files::private_options();
+        options.append(true).create(true).open(log)?;
+        durable_files::sync_parent(log)?;
         let mut output = FileOutput::new(log);
         let receiver = Receiver {
-            listener,
+            port,
             senders: Vec::new(),
             plain: false,
             text: true,
@@ -129,8 +135,8 @@ impl Receiver {
 
     fn accept(&mut self) -> io::Result<()> {
         while self.senders.len() < SENDERS_MAX {
-            match self.listener.accept() {
-                Ok((connection, _)) => self.senders.extend(Sender::new(connection).ok()),
+            match self.port.accept_nonblocking() {
+                Ok(connection) => self.senders.extend(Sender::new(connection).ok()),
                 Err(error) if is_temporary(&error) => break,
                 Err(error) => return Err(error),
             }

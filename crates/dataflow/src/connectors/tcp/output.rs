@@ -1,9 +1,11 @@
 //! The sending end of a stream over TCP.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
+
+use tcp_mesh::{Security, Stream};
 
 use super::CHUNK_MAX;
 use crate::Output;
@@ -16,15 +18,17 @@ use crate::Output;
 #[derive(Debug)]
 pub struct TcpOutput {
     address: SocketAddr,
-    connection: Option<TcpStream>,
+    security: Security,
+    connection: Option<Stream>,
 }
 
 impl TcpOutput {
     /// Creates an output that sends to `address`. It connects on first use.
     #[must_use]
-    pub fn new(address: SocketAddr) -> Self {
+    pub fn new(address: SocketAddr, security: &Security) -> Self {
         Self {
             address,
+            security: security.clone(),
             connection: None,
         }
     }
@@ -36,7 +40,7 @@ impl TcpOutput {
         loop {
             let connection = self.connection.take().map_or_else(|| self.connect(), Ok);
             match connection.and_then(|to| self.send_and_await_ack(to, offset, bytes)) {
-                Err(error) if error.kind() != ErrorKind::InvalidData && Instant::now() < until => {
+                Err(error) if !is_final(&error) && Instant::now() < until => {
                     thread::sleep(RETRY_DELAY);
                 }
                 done => return done,
@@ -44,20 +48,14 @@ impl TcpOutput {
         }
     }
 
-    fn connect(&self) -> io::Result<TcpStream> {
-        let connection = TcpStream::connect_timeout(&self.address, ACK_TIMEOUT)?;
-        connection.set_nodelay(true)?;
-        connection.set_read_timeout(Some(ACK_TIMEOUT))?;
-        connection.set_write_timeout(Some(ACK_TIMEOUT))?;
+    fn connect(&self) -> io::Result<Stream> {
+        let connection = self.security.dial(&self.address.to_string(), ACK_TIMEOUT)?;
+        connection.socket().set_read_timeout(Some(ACK_TIMEOUT))?;
+        connection.socket().set_write_timeout(Some(ACK_TIMEOUT))?;
         Ok(connection)
     }
 
-    fn send_and_await_ack(
-        &mut self,
-        mut to: TcpStream,
-        offset: u64,
-        bytes: &[u8],
-    ) -> io::Result<()> {
+    fn send_and_await_ack(&mut self, mut to: Stream, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         to.write_all(&[&offset.to_le_bytes()[..], &length.to_le_bytes(), bytes].concat())?;
         let mut reply = [0; 8];
@@ -89,6 +87,14 @@ impl Output for TcpOutput {
         // the next chunks with them.
         self.send(length, &[])
     }
+}
+
+/// Whether the receiver has rejected a chunk or the credentials, so that a retry cannot help.
+fn is_final(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::InvalidData | ErrorKind::PermissionDenied
+    )
 }
 
 /// A receiver that does not answer for this long is considered lost.

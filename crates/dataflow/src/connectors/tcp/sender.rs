@@ -1,16 +1,19 @@
 //! The receiver's state for one connected sender.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
+use tcp_mesh::Stream;
 
 use super::{CHUNK_MAX, HEADER};
 
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
 #[derive(Debug)]
 pub(super) struct Sender {
-    connection: TcpStream,
+    connection: Stream,
+    accepted_at: Instant,
     /// Received bytes that are not in the log yet.
     pub(super) bytes: Vec<u8>,
     /// Whether the connection is still open.
@@ -20,17 +23,17 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    pub(super) fn new(connection: TcpStream) -> io::Result<Self> {
-        connection.set_nonblocking(true)?;
-        connection.set_nodelay(true)?;
+    pub(super) fn new(connection: Stream) -> io::Result<Self> {
+        let socket = connection.socket();
         // Use keepalive to detect a host that has lost power. A host that is merely idle still
         // answers the probes.
-        sockopt::set_socket_keepalive(&connection, true)?;
-        sockopt::set_tcp_keepidle(&connection, Duration::from_secs(10))?;
-        sockopt::set_tcp_keepintvl(&connection, Duration::from_secs(5))?;
-        sockopt::set_tcp_keepcnt(&connection, 3)?;
+        sockopt::set_socket_keepalive(socket, true)?;
+        sockopt::set_tcp_keepidle(socket, Duration::from_secs(10))?;
+        sockopt::set_tcp_keepintvl(socket, Duration::from_secs(5))?;
+        sockopt::set_tcp_keepcnt(socket, 3)?;
         Ok(Self {
             connection,
+            accepted_at: Instant::now(),
             bytes: Vec::new(),
             open: true,
             consumed: 0,
@@ -39,6 +42,10 @@ impl Sender {
 
     /// Reads available data, up to one chunk.
     pub(super) fn receive(&mut self) {
+        // Without a limit, silent strangers could take all the places for senders.
+        if self.accepted_at.elapsed() > HANDSHAKE_TIMEOUT && self.connection.handshake().is_err() {
+            self.open = false;
+        }
         let mut buffer = [0; 16 << 10];
         while self.open && self.bytes.len() < HEADER + CHUNK_MAX {
             match self.connection.read(&mut buffer) {

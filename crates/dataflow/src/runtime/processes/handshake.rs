@@ -1,22 +1,16 @@
 //! Opens a connection between two processes.
 //!
-//! Both send a plain greeting that names the protocol's version and says whether they use TLS.
-//! After the TLS handshake, if there is one, the process that connected sends its [`Hello`], and
-//! the other accepts or refuses it.
+//! Both send a greeting that names the protocol's version. The process that connected then sends
+//! its [`Hello`], and the other accepts or refuses it.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::TcpStream;
 
 use serde::{Deserialize, Serialize};
+use tcp_mesh::Stream;
 
 use super::HEARTBEAT_TIMEOUT;
-use crate::runtime::cipher::Cipher;
 use crate::runtime::control_link::ControlLink;
-
-/// Begins a TLS handshake, as the client of the given server or else as a server.
-pub(super) type StartTls<'a> = dyn Fn(Option<IpAddr>) -> io::Result<TlsHandshake> + Sync + 'a;
-/// Performs a TLS handshake. After `WouldBlock`, the next call continues it.
-pub(super) type TlsHandshake = Box<dyn FnMut(&mut TcpStream) -> io::Result<Cipher> + Send>;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Hello {
@@ -34,45 +28,34 @@ pub(super) enum ConnectionKind {
 }
 
 /// What the process that listens expects next on a connection.
-#[derive(Default)]
 pub(super) enum Expected {
-    #[default]
-    Greeting,
-    Tls(TlsHandshake),
+    /// The greeting, of which these bytes have arrived.
+    Greeting(Vec<u8>),
     Hello(ControlLink),
 }
 
+impl Default for Expected {
+    fn default() -> Self {
+        Self::Greeting(Vec::new())
+    }
+}
+
 /// What all processes of a run have in common.
-pub(super) struct Handshake<'a> {
+pub(super) struct Handshake {
     pub(super) run: u64,
     /// A hash of the job's operators.
     pub(super) job: u64,
-    pub(super) tls: Option<&'a StartTls<'a>>,
 }
 
-impl Handshake<'_> {
-    /// Begins the handshake as the process that has connected, and returns whether the peer uses
-    /// TLS. After an error, the peer may be any program.
-    pub(super) fn greet(&self, stream: &mut TcpStream) -> io::Result<bool> {
-        // The other process may still be reading its snapshot.
-        configure(stream)?;
-        stream.write_all(self.greeting())?;
-        read_greeting(stream)
-    }
-
-    /// Completes the handshake that [`Self::greet`] has begun.
-    pub(super) fn open(
-        &self,
-        mut stream: TcpStream,
-        peer_uses_tls: bool,
-        kind: ConnectionKind,
-    ) -> io::Result<ControlLink> {
-        self.check_tls(peer_uses_tls)?;
-        let server = stream.peer_addr()?.ip();
-        let cipher = self.start_tls(Some(server))?(&mut stream)?;
-        let mut link = ControlLink::new(stream, cipher)?;
-        let (run, job) = (self.run, self.job);
-        link.send(&Hello { run, job, kind })?;
+impl Handshake {
+    /// Completes the handshake that [`greet`] has begun.
+    pub(super) fn open(&self, stream: Stream, kind: ConnectionKind) -> io::Result<ControlLink> {
+        let mut link = ControlLink::new(stream);
+        link.send(&Hello {
+            run: self.run,
+            job: self.job,
+            kind,
+        })?;
         let answer: Result<(), String> = link.receive()?;
         answer.map_err(refusal)?;
         Ok(link)
@@ -82,38 +65,23 @@ impl Handshake<'_> {
     /// `WouldBlock`, the next call continues it.
     pub(super) fn accept(
         &self,
-        stream: &mut TcpStream,
+        stream: &mut Stream,
         expected: &mut Expected,
     ) -> io::Result<(ConnectionKind, ControlLink)> {
         loop {
-            *expected = match expected {
-                Expected::Greeting => {
-                    self.answer_greeting(stream)?;
-                    Expected::Tls(self.start_tls(None)?)
+            match expected {
+                Expected::Greeting(received) => {
+                    // Send nothing to a peer of another version, which could misread it.
+                    read_greeting(stream, received)?;
+                    stream.write_all(GREETING)?;
+                    *expected = Expected::Hello(ControlLink::new(stream.clone()));
                 }
-                Expected::Tls(handshake) => {
-                    let cipher = handshake(stream)?;
-                    Expected::Hello(ControlLink::new(stream.try_clone()?, cipher)?)
-                }
+                // The peer sends nothing before the answer, so the clone misses no bytes.
                 Expected::Hello(link) => {
-                    let kind = self.answer_hello(link)?;
-                    // The peer sends nothing before the answer, so the clone misses no bytes.
-                    return Ok((kind, link.clone_sender()?));
+                    return Ok((self.answer_hello(link)?, link.clone_sender()));
                 }
-            };
+            }
         }
-    }
-
-    fn answer_greeting(&self, stream: &mut TcpStream) -> io::Result<()> {
-        match stream.peek(&mut [0; GREETING_BYTES])? {
-            0 => return Err(ErrorKind::UnexpectedEof.into()),
-            1..GREETING_BYTES => return Err(ErrorKind::WouldBlock.into()),
-            _ => {}
-        }
-        // Send nothing to a peer of another version, which could misread it.
-        let uses_tls = read_greeting(stream)?;
-        stream.write_all(self.greeting())?;
-        self.check_tls(uses_tls)
     }
 
     fn answer_hello(&self, link: &mut ControlLink) -> io::Result<ConnectionKind> {
@@ -129,47 +97,41 @@ impl Handshake<'_> {
         };
         link.send(&answer)?;
         answer.map_err(refusal)?;
-        configure(link.stream())?;
+        configure(link.stream().socket())?;
         Ok(hello.kind)
-    }
-
-    fn greeting(&self) -> &'static [u8; 8] {
-        self.tls.map_or(PLAIN_GREETING, |_| TLS_GREETING)
-    }
-
-    fn check_tls(&self, peer_uses_tls: bool) -> io::Result<()> {
-        if peer_uses_tls == self.tls.is_some() {
-            return Ok(());
-        }
-        let text = "only one of the two processes uses TLS. Give credentials to all processes";
-        Err(refusal(text))
-    }
-
-    /// Without TLS, the result is a handshake that does nothing.
-    fn start_tls(&self, server: Option<IpAddr>) -> io::Result<TlsHandshake> {
-        match self.tls {
-            Some(start) => start(server),
-            None => Ok(Box::new(|_| Ok(Cipher::default()))),
-        }
     }
 }
 
-/// Returns whether the peer uses TLS.
-fn read_greeting(stream: &mut TcpStream) -> io::Result<bool> {
-    let mut greeting = [0; GREETING_BYTES];
-    let observed = match stream.read_exact(&mut greeting) {
-        Ok(()) if greeting == *PLAIN_GREETING => return Ok(false),
-        Ok(()) if greeting == *TLS_GREETING => return Ok(true),
-        Ok(()) => "it has another handshake, so it is another program or has",
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-            return Err(io::Error::new(ErrorKind::TimedOut, "it does not answer"));
+/// Begins the handshake as the process that has connected. After an error, the peer may be any
+/// program.
+pub(super) fn greet(mut stream: &Stream) -> io::Result<()> {
+    // The other process may still be reading its snapshot.
+    configure(stream.socket())?;
+    let written = stream.write_all(GREETING);
+    let greeted = written.and_then(|()| read_greeting(stream, &mut Vec::new()));
+    greeted.map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock | ErrorKind::TimedOut => {
+            io::Error::new(ErrorKind::TimedOut, "it does not answer")
         }
-        // Releases without a greeting close the connection when they receive one.
-        Err(_) => "it closed the connection, so it has failed or has",
-    };
-    Err(refusal(format!(
-        "{observed} another version of dataflow. Run the same build in all processes"
-    )))
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => refusal(format!(
+            "it closed the connection, so it has failed or has {MISMATCH}"
+        )),
+        _ => error,
+    })
+}
+
+/// After `WouldBlock`, the next call with the same `received` continues the greeting.
+fn read_greeting(stream: &Stream, received: &mut Vec<u8>) -> io::Result<()> {
+    let missing = GREETING.len() - received.len();
+    stream.take(missing as u64).read_to_end(received)?;
+    if received.len() < GREETING.len() {
+        return Err(ErrorKind::UnexpectedEof.into());
+    }
+    if received != GREETING {
+        let text = format!("it has another handshake, so it is another program or has {MISMATCH}");
+        return Err(refusal(text));
+    }
+    Ok(())
 }
 
 fn configure(stream: &TcpStream) -> io::Result<()> {
@@ -184,7 +146,7 @@ fn refusal(reason: impl Into<String>) -> io::Error {
 
 /// The digit is the protocol's version. Increment it when a released message changes. Releases
 /// without a greeting read the first four bytes as a length above their limit, and refuse at once.
-const PLAIN_GREETING: &[u8; 8] = b"flow/3\r\n";
-const TLS_GREETING: &[u8; 8] = b"flow/3s\n";
-const GREETING_BYTES: usize = 8;
+const GREETING: &[u8; 8] = b"flow/3\r\n";
+const MISMATCH: &str = "another version of dataflow or other credentials. Run the same build with \
+    the same credentials in all processes";
 const HELLO_BYTES_MAX: usize = 256;

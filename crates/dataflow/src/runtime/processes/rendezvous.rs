@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::IpAddr;
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use chandy_lamport::state::stable_hash;
 use parking_lot::Mutex;
-use tcp_mesh::Acceptor;
+use tcp_mesh::{Acceptor, Port, Stream};
 
-use super::handshake::{ConnectionKind, Expected, Handshake, StartTls};
+use super::handshake::{ConnectionKind, Expected, Handshake, greet};
 use super::{Processes, connection_error};
 use crate::runtime::channel::Endpoint;
 use crate::runtime::connection::{Incoming, Outgoing};
@@ -23,8 +23,8 @@ pub(super) struct Rendezvous<'a> {
     processes: &'a Processes,
     pub(super) job: &'a Job,
     pub(super) stopper: &'a Stopper,
-    handshake: Handshake<'a>,
-    acceptor: Mutex<Acceptor<TcpListener, Expected>>,
+    handshake: Handshake,
+    acceptor: Mutex<Acceptor<Port, Expected>>,
     /// Set if this process could not connect, and so need not wait for the others.
     has_failed: AtomicBool,
 }
@@ -34,11 +34,10 @@ impl<'a> Rendezvous<'a> {
         processes: &'a Processes,
         job: &'a Job,
         stopper: &'a Stopper,
-        tls: Option<&'a StartTls<'a>>,
     ) -> Result<Self, TaskError> {
         let address = processes.addresses[processes.own];
-        let listener = TcpListener::bind(address);
-        let listener = listener.map_err(TaskError::io(format!("listening at {address}")))?;
+        let port = processes.security.listen(address);
+        let port = port.map_err(TaskError::io(format!("listening at {address}")))?;
         Ok(Self {
             processes,
             job,
@@ -46,9 +45,8 @@ impl<'a> Rendezvous<'a> {
             handshake: Handshake {
                 run: processes.run,
                 job: stable_hash(&job.operators().collect::<Vec<_>>()),
-                tls,
             },
-            acceptor: Mutex::new(Acceptor::new(listener)),
+            acceptor: Mutex::new(Acceptor::new(port)),
             has_failed: AtomicBool::new(false),
         })
     }
@@ -136,13 +134,17 @@ impl<'a> Rendezvous<'a> {
         let (address, since) = (self.processes.addresses[process], Instant::now());
         let mut stranger = None;
         let attempt = || {
-            let mut stream = tcp_mesh::dial(address, CONNECT_TIMEOUT)?;
-            let greeted = self.handshake.greet(&mut stream);
-            let uses_tls = greeted.map_err(|error| stranger.insert(error).kind())?;
-            Ok((stream, uses_tls))
+            let security = &self.processes.security;
+            let stream = security.dial(&address.to_string(), CONNECT_TIMEOUT)?;
+            match greet(&stream) {
+                Ok(()) => Ok(Ok(stream)),
+                // Another attempt would present the same certificates.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(Err(error)),
+                Err(error) => Err(stranger.insert(error).kind().into()),
+            }
         };
         let link = match tcp_mesh::retry(|| self.gives_up(since), attempt) {
-            Ok((stream, uses_tls)) => self.handshake.open(stream, uses_tls, kind),
+            Ok(greeted) => greeted.and_then(|stream| self.handshake.open(stream, kind)),
             // A process of another version may have ended since, but its answer explains more.
             Err(error) => Err(stranger.unwrap_or(error)),
         };
@@ -160,13 +162,14 @@ impl<'a> Rendezvous<'a> {
         refused: &mut Option<String>,
     ) -> Result<(ConnectionKind, ControlLink), TaskError> {
         let since = Instant::now();
-        let mut greet = |stream: &mut TcpStream, expected: &mut Expected| {
-            let peer = stream.peer_addr()?.ip();
+        let mut answer = |stream: &mut Stream, expected: &mut Expected| {
+            let peer = stream.socket().peer_addr()?.ip();
             let accepted = self.handshake.accept(stream, expected);
             accepted.inspect_err(|error| report_refusal(peer, error, refused))
         };
         let mut acceptor = self.acceptor.lock();
-        let accepted = tcp_mesh::retry(|| self.gives_up(since), || acceptor.try_accept(&mut greet));
+        let accepted =
+            tcp_mesh::retry(|| self.gives_up(since), || acceptor.try_accept(&mut answer));
         let (_, _, peer) = accepted.map_err(|error| {
             let cause = match refused.take() {
                 Some(reason) => io::Error::new(ErrorKind::TimedOut, reason),
@@ -195,7 +198,8 @@ fn report_refusal(peer: IpAddr, error: &io::Error, last: &mut Option<String>) {
     }
     let reason = format!("a peer at {peer} was refused: {error}");
     if last.as_ref() != Some(&reason) {
-        log::warn!("{}", last.insert(reason));
+        log::warn!("{reason}");
+        *last = Some(reason);
     }
 }
 

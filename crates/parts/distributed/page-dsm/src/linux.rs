@@ -21,3 +21,6 @@ pub use links::{JoinError, Peers};
 pub use options::{Faults, Loss, OnLoss, Options};
 pub use region::{Region, RegionError};
 pub use statistics::{AccessEvent, Statistics};
+pub use tcp_mesh::Security;
+#[cfg(feature = "tls")]
+pub use tcp_mesh::tls::Tls;

@@ -1,6 +1,7 @@
 //! Tests of `Region`. The nodes run as threads, but each has its own mapping as if it were a
 //! separate process.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;
@@ -8,7 +9,7 @@ use std::sync::{Barrier, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use page_dsm::linux::{Faults, JoinError, Loss, OnLoss, Options, Peers, Region};
+use page_dsm::linux::{Faults, JoinError, Loss, OnLoss, Options, Peers, Region, Security, Tls};
 use page_dsm::{Manager, Placement};
 
 /// Runs `act` on each of `nodes` regions, for several combinations of fault handling modes.
@@ -639,6 +640,73 @@ fn long_one_side_of_a_partition_continues() {
                 assert!(error.contains("[0] are cut off"), "{error}");
             }
         });
+    });
+}
+
+#[test]
+fn nodes_on_a_second_address_need_the_same_credentials() {
+    test_support::run_with_second_address(|| {
+        let host = test_support::SECOND_ADDRESS.parse().unwrap();
+        let peers = Peers::Tcp([7000, 7001].map(|port| SocketAddr::new(host, port)).into());
+        let root = tempfile::tempdir().unwrap();
+        let [ours, other] = ["ours", "other"].map(|name| {
+            tcp_mesh::issue_credentials(&root.path().join(name)).unwrap();
+            Security::Tls(Tls::from_directory(&root.path().join(name)).unwrap())
+        });
+        let join = |node, security: &Security, patience| {
+            let mut options = Options::new(node, 2, peers.clone(), 4);
+            options.security = security.clone();
+            options.patience = patience;
+            Region::join(options)
+        };
+        let never = Duration::from_secs(600);
+        match join(0, &Security::Loopback, never).unwrap_err() {
+            JoinError::Memory(error) => return test_support::skip("userfaultfd", error),
+            error => assert!(
+                format!("{error:?}").contains("`cluster-credentials "),
+                "{error:?}"
+            ),
+        }
+        thread::scope(|scope| {
+            let first = scope.spawn(|| join(0, &ours, never).unwrap());
+            // These have the same options and addresses as the node that is missing.
+            for (security, cause) in [(&other, "of another cluster"), (&Security::Insecure, "")] {
+                loop {
+                    let error = join(1, security, Duration::from_millis(100)).unwrap_err();
+                    if format!("{error:?}").contains(cause) {
+                        break;
+                    }
+                }
+            }
+            let second = join(1, &ours, never).unwrap();
+            drop((first.join().unwrap(), second));
+        });
+
+        let snapshots = root.path().join("snapshots");
+        durable_files::create_dir_all(&snapshots).unwrap();
+        for faults in [Faults::Service, Faults::Thread] {
+            let options = |options: &mut Options| {
+                options.peers = peers.clone();
+                options.security = ours.clone();
+                options.snapshots = Some(snapshots.clone());
+            };
+            let has_saved = Barrier::new(2);
+            run_with(2, [faults; 2], options, |node, region| {
+                let end = (region[0].load(SeqCst) / 200 + 1) * 200;
+                has_saved.wait();
+                for _ in 0..100 {
+                    region[0].fetch_add(1, SeqCst);
+                }
+                has_saved.wait();
+                assert_eq!(region[0].load(SeqCst), end);
+                if node == 0 {
+                    region.snapshot().unwrap();
+                }
+                has_saved.wait();
+                region.leave().unwrap();
+            });
+        }
+        test_support::assert_private(&snapshots);
     });
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct AppliedIndexFile {
 
 impl AppliedIndexFile {
     pub(crate) fn open(dir: &Path) -> Self {
-        let mut options = File::options();
+        let mut options = durable_files::private_options();
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(dir.join("ran")).ok();
         let previous = file

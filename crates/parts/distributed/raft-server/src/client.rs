@@ -14,6 +14,7 @@ mod backup;
 mod state_machine;
 mod transport;
 
+use crate::Security;
 use crate::frame::{self, FrameError};
 use crate::names::resolve_with_timeout;
 use crate::program::Program;
@@ -21,7 +22,7 @@ use crate::protocol::{
     Effect, Hello, Numbered, ReadConsistency, Reply, Request, Status, conditional_id,
 };
 use crate::service::ServiceId;
-use crate::tls::{Tls, describe_error, is_tls};
+use crate::tls::{describe_error, is_tls};
 use transport::Transport;
 
 /// Delay before a retry.
@@ -68,7 +69,7 @@ pub struct Client<P> {
     /// redirects cannot keep the client from reaching every server.
     cursor: usize,
     timeout: Duration,
-    tls: Option<Tls>,
+    security: Security,
     stream: Option<Transport>,
     input: Vec<u8>,
     request_id: u64,
@@ -87,7 +88,7 @@ impl<P: Program> Client<P> {
             target: 0,
             cursor: 0,
             timeout,
-            tls: None,
+            security: Security::default(),
             stream: None,
             input: Vec::new(),
             request_id: 0,
@@ -97,10 +98,10 @@ impl<P: Program> Client<P> {
         }
     }
 
-    /// Uses TLS, if `tls` is given.
+    /// Sets how connections are protected. Addresses beyond loopback need credentials.
     #[must_use]
-    pub fn with_tls(mut self, tls: Option<&Tls>) -> Self {
-        self.tls = tls.cloned();
+    pub fn with_security(mut self, security: Security) -> Self {
+        self.security = security;
         self
     }
 
@@ -350,9 +351,12 @@ impl<P: Program> Client<P> {
         if self.stream.is_none() {
             let name = &self.addresses[self.target];
             let stream = connect(name, Instant::now() + timeout)?;
+            if let Err(error) = self.security.check(stream.peer_addr()?) {
+                return Ok(Reply::Refused(error.to_string()));
+            }
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(timeout))?;
-            let stream = Transport::new(stream, name, self.tls.as_ref())?;
+            let stream = Transport::new(stream, name, self.security.tls())?;
             let cluster = self.cluster.clone();
             let mut hello = Vec::new();
             frame::push(&Hello::Client { cluster }, &mut hello)?;
@@ -412,7 +416,7 @@ impl<P: Program> Client<P> {
             let mut buffer = [0; 16 << 10];
             match stream.read(&mut buffer) {
                 Ok(0) if is_tls(&self.input) => {
-                    let reason = "this server speaks TLS: give --tls-ca, --tls-cert and --tls-key";
+                    let reason = "this server speaks TLS: give the client its credentials";
                     return Ok(Reply::Refused(reason.to_owned()));
                 }
                 Ok(0) => anyhow::bail!("the server closed the connection"),

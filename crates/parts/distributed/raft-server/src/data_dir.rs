@@ -68,7 +68,9 @@ pub(crate) fn open_or_create<P: Program>(
     if *members != Membership::default() {
         members.validate().context("invalid initial members")?;
     }
-    durable_files::create_dir_all(&dir.join("log")).with_context(|| dir.display().to_string())?;
+    durable_files::create_dir_all(dir)
+        .and_then(|()| durable_files::create_dir_all(&dir.join("log")))
+        .with_context(|| dir.display().to_string())?;
     let identity = identity::read(dir, cluster, id)?;
     let mut store = open_state(&dir.join(DATABASE), id)?;
     let (mut wal, recovery) = open_log(&dir.join("log"), identity.is_some(), members)?;

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::data_dir::write_durably;
 use crate::error::Error;
-use crate::tls::random;
 
 /// The random ID of a data directory. A wiped directory gets a new one, which lets peers detect
 /// that the server lost its state.
@@ -124,7 +123,11 @@ pub(crate) struct Identity {
 
 /// Writes the identity file with a new random directory ID.
 pub(crate) fn write(dir: &Path, cluster: &str, id: NodeId) -> Result<()> {
-    let text = format!("{}folder-id {:016x}\n", owner_lines(cluster, id), random()?);
+    let text = format!(
+        "{}folder-id {:016x}\n",
+        owner_lines(cluster, id),
+        getrandom::u64()?
+    );
     write_durably(dir, FILE, text.as_bytes())
 }
 

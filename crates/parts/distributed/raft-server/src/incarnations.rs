@@ -16,7 +16,6 @@ use raft_log::{Index, Term};
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir::write_durably;
-use crate::tls::random;
 
 /// The random ID of an incarnation: one run of a server, from start to exit.
 pub(crate) type IncarnationId = u64;
@@ -123,7 +122,7 @@ impl IncarnationFile {
                 None => history.since = history.since.max(at),
             }
         }
-        history.lives.push(random()?);
+        history.lives.push(getrandom::u64()?);
         let excess = history.lives.len().saturating_sub(INCARNATIONS_MAX);
         history.lives.drain(..excess);
         let dir = dir.to_path_buf();

@@ -110,6 +110,6 @@ impl Program for KeyValue {
     }
 
     fn report(server: u64, message: &str) {
-        eprintln!("server {server}: {message}");
+        log::info!(target: "progress", "server {server}: {message}");
     }
 }

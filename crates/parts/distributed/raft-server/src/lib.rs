@@ -2,8 +2,6 @@
 #![forbid(unsafe_code)]
 
 mod applied_index;
-#[cfg(feature = "authority")]
-mod authority;
 pub mod client;
 mod data_dir;
 mod error;
@@ -28,6 +26,7 @@ pub mod tls;
 pub use error::Error;
 use internal::frame;
 pub use program::{Outcome, Program, Values};
+pub use tcp_mesh::Security;
 
 /// What `raft-kv` and this crate's tests need. It carries no promise, and may change in any
 /// release.
@@ -35,8 +34,6 @@ pub use program::{Outcome, Program, Values};
 pub mod internal {
     pub use raft_node::internal::frame;
 
-    #[cfg(feature = "authority")]
-    pub use crate::authority::{Authority, Credentials};
     pub use crate::data_dir::flip_a_bit;
     pub use crate::identity::{Answer, Greeting, owner_of};
     pub use crate::incarnations::{DataDirState, IncarnationHistory, PeerView};

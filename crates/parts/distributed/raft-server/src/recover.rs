@@ -21,7 +21,6 @@ use crate::error::Error;
 use crate::program::Program;
 use crate::protocol::Lost;
 use crate::store::{SnapshotWriter, Store, is_corruption};
-use crate::tls::random;
 use crate::{data_dir, identity};
 
 /// A read-only view of a surviving data directory.
@@ -107,7 +106,9 @@ impl<P: Program> RecoverySource<P> {
         let Ok(mut source) = File::open(self.dir.join(data_dir::DATABASE)) else {
             return Ok(None);
         };
-        if io::copy(&mut source, &mut File::create(path)?).is_ok() {
+        let mut options = durable_files::private_options();
+        let mut copy = options.write(true).create(true).truncate(true).open(path)?;
+        if io::copy(&mut source, &mut copy).is_ok() {
             match Store::open(path) {
                 Ok(store)
                     if store.is_continued_by(&self.log.boot)
@@ -197,7 +198,7 @@ pub(crate) fn write_snapshot(
     let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
     durable_files::create_dir_all(&snapshot_dir)?;
     let mut storage = Files::new(&snapshot_dir);
-    let mut writer = SnapshotWriter::new(&mut storage, random()?, last, inline_max);
+    let mut writer = SnapshotWriter::new(&mut storage, getrandom::u64()?, last, inline_max);
     write(&mut writer)?;
     Ok(writer.finish()?)
 }

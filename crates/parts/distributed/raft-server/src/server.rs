@@ -47,6 +47,7 @@ use mio::{Events, Interest, Poll, Token, Waker};
 use raft_log::{Membership, NodeId};
 use raft_node::internal::Release;
 
+use crate::Security;
 use crate::data_dir;
 use crate::error::Error;
 use crate::identity;
@@ -54,7 +55,6 @@ use crate::incarnations::{DataDirState, IncarnationFile};
 use crate::names::resolve_all;
 use crate::panics::contain;
 use crate::program::Program;
-use crate::tls::Tls;
 use admission::Admission;
 use backups::Backup;
 use clients::Clients;
@@ -92,9 +92,8 @@ pub struct Settings {
     pub metrics: Option<SocketAddr>,
     /// Bytes of entries between two snapshots. These entries are kept in memory.
     pub snapshot_bytes: u64,
-    /// The mutual TLS configuration. Without it, connections are neither encrypted nor
-    /// authenticated.
-    pub tls: Option<Tls>,
+    /// How both ports are protected. Addresses beyond loopback need credentials.
+    pub security: Security,
     /// Whether clients may inject network partitions, for tests.
     pub faults: bool,
 }
@@ -124,7 +123,7 @@ impl Settings {
             election_timeout: Duration::from_millis(300),
             metrics: None,
             snapshot_bytes: 64 << 20,
-            tls: None,
+            security: Security::default(),
             faults: false,
         })
     }
@@ -173,10 +172,14 @@ impl<P: Program> Server<P> {
     /// If the data directory or an address cannot be used. The message names it.
     pub fn start(settings: Settings) -> Result<Self, Error> {
         raise_file_limit();
+        settings
+            .security
+            .check(settings.listen)
+            .context("cannot listen")?;
         let metrics = Arc::new(Metrics::default());
         let server = Self::open(settings, metrics.clone(), Stopper::default())?;
         if let Some(address) = server.settings.metrics {
-            metrics::serve(address, metrics, P::NAME)
+            metrics::serve(address, &server.settings.security, metrics, P::NAME)
                 .with_context(|| format!("cannot serve metrics on {address}"))?;
         }
         Ok(server)
@@ -240,7 +243,11 @@ impl<P: Program> Server<P> {
                 version: P::VERSION,
                 variants: P::variants(),
             },
-            sockets: Sockets::new(listener, poll.registry().try_clone()?, settings.tls.clone()),
+            sockets: Sockets::new(
+                listener,
+                poll.registry().try_clone()?,
+                settings.security.clone(),
+            ),
             poll,
             waker: waker.clone(),
             log,

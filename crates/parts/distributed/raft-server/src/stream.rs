@@ -9,6 +9,7 @@ use mio::{Interest, Registry, Token};
 use rustls::Connection;
 use serde::Serialize;
 
+use crate::Security;
 use crate::frame;
 use crate::tls::Tls;
 
@@ -38,9 +39,10 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// If the socket or the TLS session cannot be created.
-    pub fn connect(name: &str, address: SocketAddr, tls: Option<&Tls>) -> io::Result<Self> {
-        let tls = tls.map(|tls| tls.client_session(name)).transpose()?;
+    /// If the address needs credentials, or the socket or the TLS session cannot be created.
+    pub fn connect(name: &str, address: SocketAddr, security: &Security) -> io::Result<Self> {
+        security.check(address)?;
+        let tls = security.tls().map(|tls| tls.client(name)).transpose()?;
         let socket = TcpStream::connect(address)?;
         Ok(Self::new(socket, tls.map(Into::into)))
     }
@@ -50,8 +52,8 @@ impl Stream {
     /// # Errors
     ///
     /// If the TLS session cannot be created.
-    pub(crate) fn accept(socket: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
-        let tls = tls.map(Tls::accept).transpose()?;
+    pub(crate) fn accept(socket: TcpStream, security: &Security) -> io::Result<Self> {
+        let tls = security.tls().map(Tls::server).transpose()?;
         Ok(Self::new(socket, tls.map(Into::into)))
     }
 

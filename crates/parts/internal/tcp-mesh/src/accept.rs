@@ -2,7 +2,6 @@
 
 use std::io;
 use std::io::ErrorKind::{ConnectionAborted, ConnectionReset, WouldBlock};
-use std::net::{TcpListener, TcpStream};
 
 /// Maximum number of connections whose greeting is incomplete. It leaves a process half of its
 /// descriptors under the lowest common limit, which is 256 on macOS.
@@ -20,20 +19,6 @@ pub trait Listener {
 
     /// Returns a new connection that does not block, or `WouldBlock` if there is none.
     fn accept_nonblocking(&self) -> io::Result<Self::Stream>;
-}
-
-/// The streams have `TCP_NODELAY`.
-impl Listener for TcpListener {
-    type Stream = TcpStream;
-
-    fn accept_nonblocking(&self) -> io::Result<TcpStream> {
-        self.set_nonblocking(true)?;
-        let (stream, _) = self.accept()?;
-        stream.set_nonblocking(true)?;
-        // Some systems refuse this option on a connection that was reset.
-        stream.set_nodelay(true).map_err(|_| ConnectionAborted)?;
-        Ok(stream)
-    }
 }
 
 /// A listener, and its connections that have not completed their greeting. Each of them has a

@@ -1,7 +1,7 @@
 //! Connects to a node, which may not have started yet.
 
 use std::io::{self, ErrorKind, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -29,17 +29,8 @@ pub fn retry<T>(
     }
 }
 
-/// Tries each IP address of `address` once, for at most `timeout`, which must not be zero. Returns
-/// a blocking stream with `TCP_NODELAY`.
-pub fn dial(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
-    let mut result = Err(ErrorKind::AddrNotAvailable.into());
-    for address in address.to_socket_addrs()? {
-        result = result.or_else(|_| connect(address, timeout));
-    }
-    result
-}
-
-fn connect(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+/// Returns a blocking stream with `TCP_NODELAY`.
+pub(crate) fn connect(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     // If nothing listens on a local port, the kernel may choose that port as the source. The
     // socket is then connected to itself.

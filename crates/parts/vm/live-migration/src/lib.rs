@@ -18,8 +18,6 @@ mod error;
 pub mod linux;
 mod pages;
 mod prepaging;
-#[cfg(feature = "secret")]
-pub mod sealed;
 mod section;
 mod source;
 pub mod wire;

@@ -9,8 +9,6 @@ mod channel;
 mod connection;
 mod memory;
 mod receiver;
-#[cfg(feature = "secret")]
-mod sealed;
 mod sender;
 mod socket;
 #[expect(unsafe_code, reason = "guest memory is read and written by address")]
@@ -20,6 +18,9 @@ pub use channel::Channel;
 pub use receiver::{DestinationVmm, Receiver};
 pub use sender::{Control, Sender, SourceVmm};
 pub use sys::{DirtyLog, GuestRam, SoftDirty, WriteLog};
+#[cfg(feature = "tls")]
+pub use tcp_mesh::tls::Tls;
+pub use tcp_mesh::{Port, Security, Stream};
 pub use vm_memory;
 
 use crate::Failure;

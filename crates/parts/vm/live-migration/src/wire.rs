@@ -7,9 +7,7 @@ mod parts;
 mod varint;
 
 pub use frame::{Frame, FrameError, FrameReader, FrameWriter, HEADER_LEN, Kind, PAYLOAD_MAX};
-pub use hello::{
-    Features, Hello, Layout, NO_SECRET, OTHER_SECRET, Refusal, SEAL, SEALED_VERSION, VERSION,
-};
+pub use hello::{Features, Hello, Layout, Refusal, VERSION};
 pub use message::{Holds, Message, MessageError};
 pub use parts::{PART_PAGES, PartError, SetPart};
 pub(crate) use varint::{get_varint, put_varint};

@@ -2,8 +2,6 @@
 
 mod guest;
 mod preparation;
-#[cfg(feature = "secret")]
-mod sealed;
 
 use std::fs::File;
 use std::io;
@@ -15,7 +13,7 @@ use std::time::Duration;
 
 use guest::{Guest, PAGES};
 use live_migration::linux::vm_memory::GuestMemoryMmap;
-use live_migration::linux::{Channel, End, GuestRam, Receiver, Sender, WriteLog};
+use live_migration::linux::{Channel, End, GuestRam, Receiver, Security, Sender, Tls, WriteLog};
 use live_migration::{Accepts, Config, DestinationPhase, Failure, Features, PageRange, Prepaging};
 use rustix::mm::{UserfaultfdFlags, userfaultfd};
 
@@ -150,6 +148,43 @@ fn migrates_over_multiple_tcp_connections() {
     };
     migrate(Config::HYBRID, guest::memory, connect, || {
         Channel::tcp(listener.accept()?.0)
+    });
+}
+
+#[test]
+fn second_address_takes_a_guest_only_with_the_credentials() {
+    test_support::run_with_second_address(|| {
+        let address = &format!("{}:7000", test_support::SECOND_ADDRESS);
+        let open = TcpListener::bind(address).unwrap();
+        let near = TcpStream::connect(address).unwrap();
+        for stream in [near, open.accept().unwrap().0] {
+            let refusal = Channel::tcp(stream).unwrap_err().to_string();
+            assert!(refusal.contains("`cluster-credentials "), "{refusal}");
+        }
+        drop(open);
+
+        let root = tempfile::tempdir().unwrap();
+        let [ours, other] = ["ours", "other"].map(|name| {
+            tcp_mesh::issue_credentials(&root.path().join(name)).unwrap();
+            Security::Tls(Tls::from_directory(&root.path().join(name)).unwrap())
+        });
+        let port = ours.listen(address).unwrap();
+        let accept = || Channel::over(port.accept()?);
+        let dial = |security: &Security| security.dial(address, Duration::from_secs(600)).unwrap();
+        for (security, kind) in [
+            (&Security::Insecure, io::ErrorKind::InvalidData),
+            (&other, io::ErrorKind::PermissionDenied),
+        ] {
+            std::thread::scope(|scope| {
+                let mut stream = dial(security);
+                scope.spawn(move || io::Write::write_all(&mut stream, b"a guest"));
+                assert_eq!(accept().unwrap_err().kind(), kind);
+            });
+        }
+        if can_post_copy() {
+            let connect = || vec![Channel::over(dial(&ours)).unwrap()];
+            migrate(Config::HYBRID, guest::memory, connect, accept);
+        }
     });
 }
 

@@ -2,11 +2,11 @@
 //! shared directory. Only the host that succeeds keeps running the guest.
 
 use std::fs;
-use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Once;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 
 use crate::event::Observer;
 
@@ -26,9 +26,7 @@ impl Arbiter {
         let number = getrandom::u64().context("the host provides no random numbers")?;
         let host_id = format!("{name}-{number:016x}");
         // This also checks write access: finding out during a failover would lose the guest.
-        fs::write(directory.join(&host_id), &host_id).with_context(|| {
-            format!("cannot write to the arbiter folder {}", directory.display())
-        })?;
+        create(&directory.join(&host_id), &host_id).with_context(|| unwritable(&directory))?;
         Ok(Self {
             directory,
             host_id,
@@ -46,7 +44,7 @@ impl Arbiter {
     /// Writes a marker file for `epoch`, so that the other host can check that both hosts use the
     /// same directory.
     pub(crate) fn write_epoch_marker(&self, epoch: u64) -> io::Result<()> {
-        fs::write(self.directory.join(format!("mark-{epoch}")), &self.host_id)
+        create(&self.directory.join(format!("mark-{epoch}")), &self.host_id)
     }
 
     /// Returns whether the other host's marker file is here, and removes it. The marker is missing
@@ -97,12 +95,36 @@ impl Drop for Arbiter {
     }
 }
 
+/// Records that the host `name` boots a guest, and fails if it has done so before. Its backup may
+/// have continued that guest, so a primary that restarts must not boot another.
+pub(crate) fn record_first_start(directory: &Path, name: &str) -> Result<()> {
+    let record = directory.join(format!("booted-{name}"));
+    match create(&record, "").and_then(|()| durable_files::sync_dir(directory)) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
+            "the host {name} has booted a guest before, which its backup may still run: join that \
+             host, or delete {} to boot a new guest",
+            record.display()
+        ),
+        created => created.with_context(|| unwritable(directory)),
+    }
+}
+
+fn create(path: &Path, text: &str) -> io::Result<()> {
+    let mut options = durable_files::private_options();
+    let mut file = options.write(true).create_new(true).open(path)?;
+    file.write_all(text.as_bytes())
+}
+
+fn unwritable(directory: &Path) -> String {
+    format!("cannot write to the arbiter folder {}", directory.display())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Two hosts with the same user-given name.
-    fn hosts(directory: &std::path::Path) -> [Arbiter; 2] {
+    fn hosts(directory: &Path) -> [Arbiter; 2] {
         [0, 1].map(|_| Arbiter::new(directory.into(), "a").unwrap())
     }
 

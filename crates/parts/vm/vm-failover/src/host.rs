@@ -13,16 +13,15 @@ mod primary;
 
 use std::error::Error;
 use std::fmt;
-use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use machine::vm_replay::{Outbox, Primary};
+use tcp_mesh::{Port, Security};
 
-use crate::arbiter::Arbiter;
+use crate::arbiter::{self, Arbiter};
 use crate::disk::ReplicatedDisk;
 use crate::event::{Event, Observer};
 use crate::guest::{Guest, Loaded};
@@ -52,6 +51,9 @@ pub struct Host {
     /// How far the other host may lag behind before the guest waits, in guest time. The default is
     /// 60 ms. It does not apply to checkpoints, which need no replay.
     pub lag: Duration,
+    /// How the connections between hosts are protected. By default, only loopback addresses are
+    /// allowed.
+    pub security: Security,
 }
 
 /// One host's configuration for primary-backup replication: see [`Host::run_pair`].
@@ -63,10 +65,10 @@ pub struct Pair {
     /// When the hosts lose contact, the first host to create a file there keeps running the guest.
     /// Do not empty it while they run: a host whose own file is gone can no longer win.
     pub arbiter: PathBuf,
-    /// The primary's address, to join it as backup. With `None`, this host boots the guest.
+    /// The primary's address, to join it as backup. With `None`, this host boots the guest. It does
+    /// so only once, and then leaves the file `booted-NAME` in the arbiter directory.
     pub join: Option<String>,
-    /// The address at which this host accepts backups. Anyone who can connect receives a full copy
-    /// of the guest, so use a trusted network.
+    /// The address at which this host accepts backups.
     pub listen: String,
     /// If set, the backup receives a checkpoint of the guest's changed state at this interval,
     /// instead of a log of the guest's input.
@@ -98,7 +100,8 @@ pub struct Faults {
 /// /// Runs one of three hosts; `member` is 0, 1 or 2.
 /// fn run(host: &Host, member: usize) -> Result<(), HostError> {
 ///     let members = (7001..=7003).map(|port| format!("127.0.0.1:{port}")).collect();
-///     host.run_member(&Cluster { members, member, log_bytes: 64 << 20 })
+///     let first_start = "/var/lib/guest/first-start".into();
+///     host.run_member(&Cluster { members, member, first_start, log_bytes: 64 << 20 })
 /// }
 /// ```
 #[derive(Clone, Debug)]
@@ -107,6 +110,10 @@ pub struct Cluster {
     pub members: Vec<String>,
     /// This host's index in `members`.
     pub member: usize,
+    /// A file that the operator creates on each host to let the cluster boot a new guest. The host
+    /// deletes it, and does not start without it. A host keeps its log only in memory, so hosts
+    /// that have restarted would otherwise replace the guest.
+    pub first_start: PathBuf,
     /// Maximum length of the log in bytes, before it is replaced by a snapshot of the guest.
     pub log_bytes: u64,
 }
@@ -147,6 +154,7 @@ impl Host {
             disk: None,
             silence: Duration::from_millis(500),
             lag: Duration::from_millis(60),
+            security: Security::default(),
         }
     }
 
@@ -156,7 +164,8 @@ impl Host {
     /// # Errors
     ///
     /// Fails if the guest cannot be loaded or shuts down, if an address, the arbiter directory or
-    /// the disk is unusable, or if the primary is lost before this backup is in sync.
+    /// the disk is unusable, if this host has booted a guest before, or if the primary is lost
+    /// before this backup is in sync.
     pub fn run_pair(&self, pair: &Pair) -> Result<(), HostError> {
         Ok(self.run_as_pair(pair)?)
     }
@@ -166,17 +175,21 @@ impl Host {
     /// # Errors
     ///
     /// Fails if the guest cannot be loaded, shuts down or diverges from the log, if `member` is out
-    /// of range, or if this host's address or disk is unusable.
+    /// of range, if this host's address or disk is unusable, or if the file
+    /// [`first_start`](Cluster::first_start) is missing.
     pub fn run_member(&self, cluster: &Cluster) -> Result<(), HostError> {
         Ok(Member::new(self, cluster)?.run()?)
     }
 
     fn run_as_pair(&self, pair: &Pair) -> Result<()> {
-        let join_requests = self.listen(&pair.listen)?;
+        let port = self.listen(&pair.listen)?;
+        self.report(Event::Listens(port.local_addr()?.to_string()));
+        let join_requests = accept_backups(self, port);
         let (guest, gate) = match &pair.join {
             None => {
                 let disk = self.disk.as_deref().map(ReplicatedDisk::open).transpose()?;
                 let guest = self.boot(disk)?;
+                arbiter::record_first_start(&pair.arbiter, &pair.name)?;
                 let gate = OutputGate::new(Primary::alone(), Outbox::default(), self.clone());
                 (guest, gate)
             }
@@ -203,12 +216,9 @@ impl Host {
         self.observer.event(event);
     }
 
-    /// Accepts connections from hosts that want to join.
-    fn listen(&self, address: &str) -> Result<Receiver<TcpStream>> {
-        let context = || format!("cannot listen at {address}");
-        let listener = TcpListener::bind(address).with_context(context)?;
-        self.report(Event::Listens(listener.local_addr()?.to_string()));
-        Ok(accept_backups(self, listener))
+    fn listen(&self, address: &str) -> Result<Port> {
+        let port = self.security.listen(address);
+        port.with_context(|| format!("cannot listen at {address}"))
     }
 }
 

@@ -15,3 +15,5 @@ pub mod network;
 pub use event::{Event, Observer, Traffic};
 pub use guest::Loaded;
 pub use host::{Cluster, Faults, Host, HostError, Pair};
+pub use tcp_mesh::Security;
+pub use tcp_mesh::tls::Tls;

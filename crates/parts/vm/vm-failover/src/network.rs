@@ -57,11 +57,14 @@ impl Cable {
     pub fn connect(hub: &str) -> io::Result<Self> {
         let hub = hub.to_socket_addrs()?.next();
         let hub = hub.ok_or_else(|| io::Error::other("the hub's name has no IP address"))?;
-        let any = match hub {
+        let own = match hub {
+            SocketAddr::V4(hub) if hub.ip().is_loopback() => "127.0.0.1:0",
+            SocketAddr::V6(hub) if hub.ip().is_loopback() => "[::1]:0",
             SocketAddr::V4(_) => "0.0.0.0:0",
             SocketAddr::V6(_) => "[::]:0",
         };
-        let socket = UdpSocket::bind(any)?;
+        let socket = UdpSocket::bind(own)?;
+        // From here on, the kernel drops the datagrams of all but the hub.
         socket.connect(hub)?;
         // Send an empty datagram to register this socket with the hub.
         socket.send(&[])?;

@@ -8,10 +8,7 @@ use std::{env, fs, io};
 
 use parking_lot::Mutex;
 
-use super::protocol::{
-    Blob, ByteBuf, CredentialsDirectory, Gateway, Invocation, NO_TLS_WARNING, Request, Status,
-    to_bytes,
-};
+use super::protocol::{Blob, ByteBuf, Credentials, Gateway, Invocation, Request, Status, to_bytes};
 use super::records::{BlockFile, Stored, Submission, label};
 use super::{ClusterRunner, Role, WRONG_THREAD_ERROR, stages};
 use crate::data::{RddId, ShuffleId};
@@ -43,7 +40,7 @@ pub(super) struct StoredFiles {
 
 pub(super) struct Session {
     address: String,
-    credentials: CredentialsDirectory,
+    credentials: Credentials,
     number: u64,
     /// Idle connections. They stay open, because closing the first one would end the session.
     idle: Vec<Gateway>,
@@ -54,19 +51,15 @@ pub(super) struct Session {
 
 impl Driver {
     pub(super) fn connect(address: &str) -> io::Result<Self> {
-        let mut gateway = Gateway::connect(address)?;
-        if gateway.credentials().is_none() {
-            eprintln!("rdd: warning: {NO_TLS_WARNING}");
-        }
+        let credentials = Credentials::from_env()?;
+        let mut gateway = Gateway::connect(address, &credentials)?;
         let number = gateway.call(&Request::Open)?;
         let Status {
             executors, slots, ..
         } = gateway.call(&Request::Status)?;
-        // Forward only `RDD_*` variables, because others may hold secrets. Omit the credentials
-        // path, because each host has its own.
-        let variables = env::vars_os().filter(|(name, _)| {
-            name.as_encoded_bytes().starts_with(b"RDD_") && name != CredentialsDirectory::VARIABLE
-        });
+        // Forward only `RDD_*` variables, because others may hold secrets.
+        let variables =
+            env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"RDD_"));
         let invocation = Invocation {
             arguments: env::args_os().collect(),
             variables: variables.collect(),
@@ -80,7 +73,7 @@ impl Driver {
             slots,
             session: Mutex::new(Session {
                 address: address.to_owned(),
-                credentials: gateway.credentials_directory(),
+                credentials,
                 number,
                 idle: vec![gateway],
                 steps: 0,
@@ -120,7 +113,7 @@ impl Session {
 
     fn gateway(&mut self) -> io::Result<&mut Gateway> {
         if self.idle.is_empty() {
-            let gateway = Gateway::connect_with(&self.address, &self.credentials)?;
+            let gateway = Gateway::connect(&self.address, &self.credentials)?;
             self.idle.push(gateway.in_session(self.number)?);
         }
         Ok(&mut self.idle[0])

@@ -7,21 +7,23 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 pub use serde_bytes::ByteBuf;
+use tcp_mesh::tls::Tls;
+use tcp_mesh::{Security, Stream};
 
-pub use super::connection::{Connection, greet};
-pub use super::credentials::{Credentials, CredentialsDirectory};
+pub use super::credentials::{Credentials, SERVER_NAME};
 pub use crate::executor::address::ADDRESS_VARIABLE;
 use crate::executor::address::{CLUSTER_SCHEME, invalid_address};
 
 /// The environment variable that gives a worker the path of its executor's Unix socket.
 pub const WORKER_VARIABLE: &str = "RDD_CLUSTER_WORKER";
-/// The warning that is printed when a cluster runs without TLS.
-pub const NO_TLS_WARNING: &str = "the cluster has no TLS, so anyone who reaches its ports can run \
-    programs: run `rdd-ballista credentials DIRECTORY` on the scheduler's host, and restart it";
+/// The protocol name and version. Increment the version when the messages change.
+const GREETING: &[u8; 8] = b"rdd-gw/3";
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request to the gateway. Each reply is a `Result<_, String>`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -205,53 +207,65 @@ pub fn read_frame(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Performs the gateway's handshake on a connection that it has accepted.
+///
+/// # Errors
+///
+/// If the client lacks the cluster's credentials, or speaks another protocol.
+pub fn accept(socket: TcpStream, tls: &Tls) -> io::Result<Stream> {
+    greet(Security::Tls(tls.clone()).accept(socket)?)
+}
+
+/// Performs a client's handshake on a connection to the gateway.
+///
+/// # Errors
+///
+/// If the gateway has other credentials, or speaks another protocol.
+pub fn open(socket: TcpStream, tls: &Tls) -> io::Result<Stream> {
+    socket.set_nodelay(true)?;
+    greet(tls.connect(socket, SERVER_NAME)?)
+}
+
+/// Both sides send the greeting. From the gateway's, a client also learns that it was accepted.
+fn greet(mut stream: Stream) -> io::Result<Stream> {
+    stream.socket().set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    stream.write_all(GREETING)?;
+    let mut greeting = [0; GREETING.len()];
+    stream.read_exact(&mut greeting)?;
+    if greeting != *GREETING {
+        return Err(io::Error::other("the peer is another server or version"));
+    }
+    stream.socket().set_read_timeout(None)?;
+    Ok(stream)
+}
+
 /// A connection to the gateway.
 #[derive(Debug)]
 pub struct Gateway {
-    connection: Connection,
-    credentials: Option<Credentials>,
+    connection: Stream,
 }
 
 impl Gateway {
-    /// Connects to `HOST:PORT`, with this user's credentials.
-    ///
-    /// # Errors
-    ///
-    /// If the gateway is unreachable, or the handshake fails.
-    pub fn connect(address: &str) -> io::Result<Self> {
-        Self::connect_with(address, &CredentialsDirectory::from_env())
-    }
-
     /// Connects to `HOST:PORT`.
     ///
     /// # Errors
     ///
     /// If the gateway is unreachable, or the handshake fails.
-    pub fn connect_with(address: &str, credentials: &CredentialsDirectory) -> io::Result<Self> {
-        let opened =
-            TcpStream::connect(address).and_then(|socket| Connection::open(socket, credentials));
-        let (connection, credentials) = opened.map_err(|error| {
-            let message = match error.kind() {
-                io::ErrorKind::PermissionDenied => format!("cannot connect to {address}: {error}"),
-                _ => format!(
-                    "cannot connect to {address} ({error}): start `rdd-ballista cluster` there"
+    pub fn connect(address: &str, credentials: &Credentials) -> io::Result<Self> {
+        let opened = TcpStream::connect(address).and_then(|socket| open(socket, &credentials.tls));
+        let connection = opened.map_err(|error| {
+            let advice = match error.kind() {
+                io::ErrorKind::PermissionDenied => format!(
+                    "set {} to a copy of that cluster's credentials, in place of {}",
+                    Security::VARIABLE,
+                    credentials.directory.display()
                 ),
+                _ => "start `rdd-ballista cluster` of this version there".to_owned(),
             };
+            let message = format!("cannot connect to {address} ({error}): {advice}");
             io::Error::new(error.kind(), message)
         })?;
-        Ok(Self {
-            connection,
-            credentials,
-        })
-    }
-
-    /// Connects to an existing session, with this user's credentials.
-    ///
-    /// # Errors
-    ///
-    /// If the connection fails, or the gateway rejects the request.
-    pub(crate) fn attach(address: &str, session: u64) -> io::Result<Self> {
-        Self::connect(address)?.in_session(session)
+        Ok(Self { connection })
     }
 
     /// Selects an existing session.
@@ -261,22 +275,6 @@ impl Gateway {
     /// If the connection fails, or the gateway rejects the request.
     pub fn in_session(mut self, session: u64) -> io::Result<Self> {
         self.call::<()>(&Request::Attach(session)).map(|()| self)
-    }
-
-    /// Returns the credentials in use, or `None` if the cluster has no TLS.
-    pub fn credentials(&self) -> Option<&Credentials> {
-        self.credentials.as_ref()
-    }
-
-    /// Returns the credential settings for further connections. They require TLS if this connection
-    /// uses it.
-    pub fn credentials_directory(&self) -> CredentialsDirectory {
-        CredentialsDirectory {
-            path: self
-                .credentials()
-                .map(|credentials| credentials.directory.clone()),
-            requires_tls: self.credentials.is_some(),
-        }
     }
 
     /// Returns the local and the remote IP address of the connection.

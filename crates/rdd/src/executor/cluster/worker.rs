@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{
-    Blob, ByteBuf, Gateway, Invocation, WorkerRequest, WorkerSetup, from_bytes, read_frame,
-    receive, send, to_bytes,
+    Blob, ByteBuf, Credentials, Gateway, Invocation, WorkerRequest, WorkerSetup, from_bytes,
+    read_frame, receive, send, to_bytes,
 };
 use super::records::{Outcome, Stage, Stored, Submission, driven_label, label};
 use super::{ClusterRunner, Role, WRONG_THREAD_ERROR, worker_task};
@@ -53,7 +53,8 @@ impl Worker {
         let executor = UnixStream::connect(socket)?;
         let mut reader = executor.try_clone()?;
         let setup: WorkerSetup = receive(&mut reader)?;
-        let mut gateway = Gateway::attach(&setup.gateway, setup.session)?;
+        let gateway = Gateway::connect(&setup.gateway, &Credentials::from_env()?)?;
+        let mut gateway = gateway.in_session(setup.session)?;
         let invocation: Invocation = from_bytes(&gateway.get(Blob::Invocation)?)?;
         let (sender, messages) = channel();
         thread::spawn(move || {

@@ -46,10 +46,7 @@ pub fn serve_if_worker(build: impl FnOnce(&Context) -> Job) {
         if let Ok(Err(error)) = job.with_stack(|| serve(&job, Path::new(&directory), &settings))
             && error.kind() != io::ErrorKind::BrokenPipe
         {
-            eprintln!(
-                "rdd: a worker cannot write to {}: {error}",
-                directory.display()
-            );
+            log::error!("a worker cannot write to {}: {error}", directory.display());
         }
     }
     std::process::exit(0);

@@ -1,6 +1,7 @@
 //! The disk files of the hosts, and the check of their content at the end.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,8 +25,10 @@ pub(crate) struct DiskCopies {
 impl DiskCopies {
     /// Creates the disk of the first host, named `first`: a copy of `file`, or an empty disk.
     pub(crate) fn new(file: Option<&Path>, first: &str) -> Result<Self> {
+        let mut private = Builder::new();
+        private.permissions(PermissionsExt::from_mode(0o700));
         let Some(file) = file else {
-            let folder = tempfile::tempdir()?;
+            let folder = private.tempdir()?;
             ext4::make(&folder.path().join(first), SIZE)?;
             return Ok(Self { folder, file: None });
         };
@@ -38,7 +41,7 @@ impl DiskCopies {
         // In the same directory, so that the final copy can replace the file atomically.
         let parent = file.parent().context("a file is in a folder")?;
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let folder = Builder::new()
+        let folder = private
             .prefix(&format!("{name}.hosts-"))
             .tempdir_in(parent)?;
         // Locks the file against other writers during the copy.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv, sockopt};
-use tcp_mesh::{Acceptor, Inbox, frame};
+use tcp_mesh::{Acceptor, Inbox, Port, Security, frame};
 
 use super::frame::{Hello, PROTOCOL_NAME, Packet};
 use super::peer_memory::{self, PeerMemory};
@@ -24,8 +24,8 @@ pub enum Peers {
     /// All nodes are on this host, and use Unix sockets in this directory. Any process that may
     /// write there may join.
     Folder(PathBuf),
-    /// Node n listens at the n-th address. Any process that can connect may join, and traffic is
-    /// not encrypted.
+    /// Node n listens at the n-th address. Addresses beyond loopback need credentials in
+    /// [`Options::security`](super::Options::security).
     Tcp(Vec<SocketAddr>),
 }
 
@@ -97,12 +97,12 @@ pub(super) enum Received {
 #[derive(Debug)]
 enum Stream {
     Unix(UnixStream),
-    Tcp(TcpStream),
+    Tcp(tcp_mesh::Stream),
 }
 
 enum Listener {
     Unix(UnixListener),
-    Tcp(TcpListener),
+    Tcp(Port),
 }
 
 /// What has arrived of a peer's [`Hello`].
@@ -115,6 +115,7 @@ struct Greeting {
 /// The connections of a node that is joining.
 struct Mesh<'a> {
     peers: &'a Peers,
+    security: &'a Security,
     hello: &'a Hello,
     limit: usize,
     memory: BorrowedFd<'a>,
@@ -125,6 +126,8 @@ struct Mesh<'a> {
     missing: BTreeSet<u8>,
     /// The last node with other options.
     refused: Option<u8>,
+    /// The last failure of TLS. It explains more than a later timeout.
+    rejection: Option<io::Error>,
 }
 
 /// Connects to every node with a lower ID, and accepts a connection from every node with a higher
@@ -132,6 +135,7 @@ struct Mesh<'a> {
 /// node has not connected by the deadline. A node that restarts meanwhile is connected again.
 pub(super) fn connect(
     peers: &Peers,
+    security: &Security,
     hello: &Hello,
     limit: usize,
     timeout: Duration,
@@ -141,14 +145,16 @@ pub(super) fn connect(
     let nodes = 0..hello.sequential.nodes;
     let mut mesh = Mesh {
         peers,
+        security,
         hello,
         limit,
         memory,
         deadline,
-        acceptor: Acceptor::new(listen(peers, hello.node)?),
+        acceptor: Acceptor::new(listen(peers, security, hello.node)?),
         links: nodes.clone().map(|_| None).collect(),
         missing: nodes.filter(|&node| node != hello.node).collect(),
         refused: None,
+        rejection: None,
     };
     match tcp_mesh::retry(|| Instant::now() >= deadline, || mesh.connect_missing()) {
         Ok(result) => result?,
@@ -157,7 +163,8 @@ pub(super) fn connect(
         Err(error) => {
             let is_absent = |node: &&u8| mesh.links[usize::from(**node)].is_none();
             if let Some(&node) = mesh.missing.iter().find(is_absent) {
-                return Err(join_error(peers, node, mesh.refused, &error));
+                let cause = mesh.rejection.unwrap_or(error);
+                return Err(join_error(peers, node, mesh.refused, &cause));
             }
         }
     }
@@ -177,6 +184,9 @@ impl Mesh<'_> {
             };
             match result {
                 Ok(Err(error)) => return Ok(Err(error)),
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                    self.rejection = Some(error);
+                }
                 Err(error) if self.links[usize::from(node)].is_none() => {
                     cause.get_or_insert(error);
                 }
@@ -195,7 +205,7 @@ impl Mesh<'_> {
     }
 
     fn open(&mut self, node: u8) -> io::Result<()> {
-        let mut stream = dial(self.peers, node, self.deadline)?;
+        let mut stream = dial(self.peers, self.security, node, self.deadline)?;
         stream.send_hello(self.hello, self.memory)?;
         let mut greeting = Greeting::default();
         if greeting.receive(&mut stream)? != self.hello.of_node(node) {
@@ -268,12 +278,14 @@ fn recognize_node(stream: &mut Stream, greeting: &mut Greeting) -> io::Result<io
     }
 }
 
-fn listen(peers: &Peers, me: u8) -> Result<Listener, JoinError> {
+fn listen(peers: &Peers, security: &Security, me: u8) -> Result<Listener, JoinError> {
     let listener = match peers {
         Peers::Folder(directory) => with_socket_path(directory, me, bind).map(Listener::Unix),
         Peers::Tcp(addresses) => {
             let address = addresses.get(usize::from(me));
-            TcpListener::bind(address.ok_or(JoinError::NoAddress(me))?).map(Listener::Tcp)
+            security
+                .listen(address.ok_or(JoinError::NoAddress(me))?)
+                .map(Listener::Tcp)
         }
     };
     listener.map_err(|error| join_error(peers, me, None, &error))
@@ -309,7 +321,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Makes one attempt to connect to a node with a lower ID. Reads time out at the deadline.
-fn dial(peers: &Peers, node: u8, deadline: Instant) -> io::Result<Stream> {
+fn dial(peers: &Peers, security: &Security, node: u8, deadline: Instant) -> io::Result<Stream> {
     let remaining = deadline.saturating_duration_since(Instant::now());
     let remaining = remaining.max(Duration::from_millis(1));
     match peers {
@@ -320,8 +332,8 @@ fn dial(peers: &Peers, node: u8, deadline: Instant) -> io::Result<Stream> {
         }
         Peers::Tcp(addresses) => {
             // `listen` has found this node's address, so those of the lower IDs exist too.
-            let stream = tcp_mesh::dial(addresses[usize::from(node)], remaining)?;
-            stream.set_read_timeout(Some(remaining))?;
+            let stream = security.dial(&addresses[usize::from(node)].to_string(), remaining)?;
+            stream.socket().set_read_timeout(Some(remaining))?;
             Ok(Stream::Tcp(stream))
         }
     }
@@ -355,8 +367,7 @@ impl Greeting {
     }
 }
 
-/// Keeps the descriptor that comes with a `Hello`. It reads byte by byte, because epoll would not
-/// report a packet that was read together with the `Hello`.
+/// Keeps the descriptor that comes with a `Hello`.
 struct HelloReader<'a> {
     stream: &'a mut Stream,
     peer_memory: &'a mut Option<PeerMemory>,
@@ -365,9 +376,9 @@ struct HelloReader<'a> {
 impl Read for HelloReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Stream::Unix(stream) = self.stream else {
-            return self.stream.read(&mut buffer[..1]);
+            return self.stream.read(buffer);
         };
-        let (count, memory) = peer_memory::receive(stream, &mut buffer[..1])?;
+        let (count, memory) = peer_memory::receive(stream, buffer)?;
         if memory.is_some() {
             *self.peer_memory = memory;
         }
@@ -398,6 +409,10 @@ impl Link {
     }
 
     fn is_closed(&self) -> bool {
+        // A node that has sent packets has joined, so its end is a failure and no restart.
+        if !self.inbox.unread().is_empty() {
+            return false;
+        }
         let peeked = recv(self, &mut [0], RecvFlags::PEEK);
         !matches!(peeked, Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR))
     }
@@ -411,7 +426,7 @@ impl Link {
     pub(super) fn announce_end(&self) {
         if let Stream::Tcp(stream) = &self.stream {
             // This fails only if the connection has ended already.
-            let _ = stream.shutdown(Shutdown::Write);
+            let _ = stream.socket().shutdown(Shutdown::Write);
         }
     }
 
@@ -422,7 +437,7 @@ impl Link {
             return true;
         };
         // This fails only for a descriptor that is no socket.
-        let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+        let _ = sockopt::set_socket_linger(stream.socket(), Some(Duration::ZERO));
         // Linux gives `EPIPE` for a reset that follows an orderly close.
         matches!(
             self.failure,
@@ -450,9 +465,11 @@ impl Link {
     }
 
     fn receive_once(&mut self) -> Received {
+        // TLS returns one record at a time, so only `WouldBlock` shows that all were read.
+        let is_encrypted = matches!(&self.stream, Stream::Tcp(stream) if !stream.is_plain());
         match self.inbox.fill(&mut self.stream) {
-            Ok(true) => Received::Some,
-            Ok(false) => Received::All,
+            Ok(is_full) if is_full || is_encrypted => Received::Some,
+            Ok(_) => Received::All,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Received::Some,
             Err(error) if is_retryable(&error) => Received::Nothing,
             Err(error) => {
@@ -488,7 +505,7 @@ impl AsFd for Link {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match &self.stream {
             Stream::Unix(stream) => stream.as_fd(),
-            Stream::Tcp(stream) => stream.as_fd(),
+            Stream::Tcp(stream) => stream.socket().as_fd(),
         }
     }
 }
@@ -505,6 +522,7 @@ impl Stream {
         match self {
             Self::Unix(stream) => stream.set_nonblocking(true),
             Self::Tcp(stream) => {
+                let stream = stream.socket();
                 sockopt::set_socket_keepalive(stream, true)?;
                 sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
                 sockopt::set_tcp_keepintvl(stream, KEEPALIVE_IDLE / 2)?;

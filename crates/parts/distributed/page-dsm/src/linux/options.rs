@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use tcp_mesh::Security;
+
 use super::frame::{Hello, MAGIC};
 use super::links::{JoinError, Peers};
 use crate::{Config, Manager, Placement};
@@ -19,6 +21,9 @@ pub struct Options {
     /// The addresses of the nodes. They are not compared, because a node's address may differ
     /// between hosts.
     pub peers: Peers,
+    /// How the connections of [`Peers::Tcp`] are protected. By default, only loopback addresses are
+    /// allowed.
+    pub security: Security,
     /// Number of sequentially consistent 4 KiB pages, at the start of the region.
     pub pages: u32,
     /// Number of release-consistent pages, which follow the sequentially consistent pages. See
@@ -112,6 +117,7 @@ impl Options {
             node,
             nodes,
             peers,
+            security: Security::default(),
             pages,
             release_pages: 0,
             parts: 1,

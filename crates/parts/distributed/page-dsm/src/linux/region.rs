@@ -234,7 +234,14 @@ impl Region {
         let directory = options.snapshots.as_deref();
         let joining = directory.map(|it| Joining::new(it, options.node, options.nodes));
         let joining = joining.transpose().map_err(JoinError::Snapshot)?;
-        let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
+        let mut links = links::connect(
+            &options.peers,
+            &options.security,
+            &hello,
+            limit,
+            options.patience,
+            memory,
+        )?;
         let run = match joining {
             Some(joining) => joining
                 .finish(hello.snapshot, hello.node, options.nodes, options.patience)

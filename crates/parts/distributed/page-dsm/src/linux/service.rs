@@ -102,6 +102,10 @@ impl Service {
             .iter_mut()
             .map(|link| link.as_mut()?.peer_memory.take());
         let peer_memory = peer_memory.collect();
+        // A packet may have been read together with its sender's `Hello`, which epoll cannot know.
+        let unread = (0..hello.sequential.nodes)
+            .map(NodeId)
+            .fold(NodeSet::EMPTY, NodeSet::with);
         Ok(Self {
             me,
             node: Node::new(hello.sequential.clone(), me)?.in_order(),
@@ -112,7 +116,7 @@ impl Service {
             channels: channels.map_err(|error| JoinError::Memory(io::Error::other(error)))?,
             shared,
             links,
-            unread: NodeSet::EMPTY,
+            unread,
             awaiting_reply: NodeSet::EMPTY,
             closing: NodeSet::EMPTY,
             cut_off: NodeSet::EMPTY,

@@ -195,7 +195,10 @@ impl<'a> Joining<'a> {
     ) -> io::Result<RunId> {
         let deadline = Instant::now() + timeout;
         let probe = self.directory.join(probe_name(node));
-        File::create(&probe)?;
+        durable_files::private_options()
+            .append(true)
+            .create(true)
+            .open(&probe)?;
         let shared = tcp_mesh::retry(
             || Instant::now() >= deadline,
             || self.find_others(node, nodes),

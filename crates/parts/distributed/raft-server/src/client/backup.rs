@@ -1,6 +1,7 @@
 //! Downloads the state of a running cluster.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -38,8 +39,12 @@ impl<P: Program> Client<P> {
         );
         let target = path::absolute(dir)?;
         let parent = target.parent().unwrap_or(&target);
-        let mut staging = durable_files::create_dir_all(parent)
-            .and_then(|()| tempfile::TempDir::with_prefix_in("unfinished-backup-", parent))
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix("unfinished-backup-")
+            .permissions(PermissionsExt::from_mode(0o700));
+        let mut staging = durable_files::create_published_dir_all(parent)
+            .and_then(|()| builder.tempdir_in(parent))
             .with_context(|| format!("cannot create {}", dir.display()))?;
         data_dir::write_durably(staging.path(), data_dir::BACKUP, b"")?;
         let BackupHeader {

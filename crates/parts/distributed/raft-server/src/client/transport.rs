@@ -19,10 +19,7 @@ impl Transport {
     pub(super) fn new(stream: TcpStream, name: &str, tls: Option<&Tls>) -> anyhow::Result<Self> {
         Ok(match tls {
             None => Self::Plain(stream),
-            Some(tls) => Self::Tls(Box::new(StreamOwned::new(
-                tls.client_session(name)?,
-                stream,
-            ))),
+            Some(tls) => Self::Tls(Box::new(StreamOwned::new(tls.client(name)?, stream))),
         })
     }
 

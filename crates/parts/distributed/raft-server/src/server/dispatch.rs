@@ -53,7 +53,10 @@ impl<P: Program> Server<P> {
                     continue;
                 }
             };
-            if self.settings.tls.is_none() && remote.may_be_other_protocol() && is_tls(&input) {
+            if self.settings.security.tls().is_none()
+                && remote.may_be_other_protocol()
+                && is_tls(&input)
+            {
                 self.refuse_tls(slot);
                 continue;
             }
@@ -98,7 +101,7 @@ impl<P: Program> Server<P> {
         let plain = Reply::Refused("this server speaks plain text, not TLS".to_owned());
         self.reply(self.reply_handle(slot, 0), plain);
         self.flush();
-        self.refuse(slot, "a TLS connection: started without --tls-ca");
+        self.refuse(slot, "a TLS connection: started without credentials");
     }
 
     /// Closes a connection and logs the reason.

@@ -371,7 +371,11 @@ mod tests {
         };
         let poll = Poll::new().unwrap();
         let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
-        let mut sockets = Sockets::new(bind(), poll.registry().try_clone().unwrap(), None);
+        let mut sockets = Sockets::new(
+            bind(),
+            poll.registry().try_clone().unwrap(),
+            crate::Security::Loopback,
+        );
         let mut links = Links::new(&settings, &[], waker, history);
         let mut count_dials = |links: &mut Links, now| {
             let slot = links.connect(2, now, local, &mut sockets).unwrap();

@@ -21,7 +21,6 @@ use super::wal_writer::WalWriter;
 use crate::applied_index::AppliedIndexFile;
 use crate::data_dir;
 use crate::protocol::Lost;
-use crate::tls::random;
 
 /// Maximum size of the entries kept in memory after compaction, for slow followers. They are also
 /// limited to half of `Settings::snapshot_bytes`.
@@ -205,6 +204,6 @@ fn raft_options(settings: &Settings) -> Result<Options> {
         lease_drift_percent: Some(1),
         // Vary the seed by node and start, so that election timeouts differ and split votes do not
         // repeat (Raft paper, section 5.2).
-        ..Options::new(settings.id, random()?)
+        ..Options::new(settings.id, getrandom::u64()?)
     })
 }

@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use raft_log::{Raft, StateRole};
+use tcp_mesh::{Security, Stream};
 
 /// Maximum length of a request.
 const REQUEST_MAX: usize = 8 << 10;
@@ -130,13 +131,14 @@ impl Metrics {
 /// Serves `/metrics` on a background thread, one request at a time.
 pub(super) fn serve(
     address: SocketAddr,
+    security: &Security,
     metrics: Arc<Metrics>,
     program: &'static str,
 ) -> io::Result<()> {
-    let listener = TcpListener::bind(address)?;
+    let port = security.listen(address)?;
     thread::spawn(move || {
-        for stream in listener.incoming() {
-            match stream {
+        loop {
+            match port.accept() {
                 // An I/O error affects only this scrape.
                 Ok(stream) => _ = handle_request(stream, &metrics, program).is_err(),
                 // Back off: the process may be out of file descriptors.
@@ -147,9 +149,13 @@ pub(super) fn serve(
     Ok(())
 }
 
-fn handle_request(mut stream: TcpStream, metrics: &Metrics, program: &str) -> io::Result<()> {
-    stream.set_read_timeout(Some(Duration::from_secs(1)))?;
-    stream.set_write_timeout(Some(Duration::from_secs(1)))?;
+fn handle_request(mut stream: Stream, metrics: &Metrics, program: &str) -> io::Result<()> {
+    stream
+        .socket()
+        .set_read_timeout(Some(Duration::from_secs(1)))?;
+    stream
+        .socket()
+        .set_write_timeout(Some(Duration::from_secs(1)))?;
     let mut request = Vec::new();
     let mut buffer = [0; 1024];
     let (status, text) = loop {

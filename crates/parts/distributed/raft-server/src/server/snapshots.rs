@@ -23,7 +23,6 @@ use super::resources::{Disk, Reserve, caused_by_exhaustion};
 use super::task::Task;
 use crate::data_dir;
 use crate::store::{SnapshotWriter, StateView, StoreError, has_command_deltas};
-use crate::tls::random;
 
 /// The number of snapshot files at which the base is rewritten, even if the deltas are small.
 const FILES_MAX: usize = 1_000;
@@ -299,7 +298,7 @@ impl Snapshots {
         reserve: Reserve,
         write: impl FnOnce(&mut dyn Write) -> Result<(), StoreError> + Send + 'static,
     ) -> Result<Job> {
-        let (file_id, dir) = (random()?, self.dir.clone());
+        let (file_id, dir) = (getrandom::u64()?, self.dir.clone());
         let task = Task::spawn(&self.waker, move |cancelled| {
             let (mut storage, disk) = (Files::new(&dir), Disk::new(&dir));
             let writer = SnapshotWriter::new(&mut storage, file_id, last, inline_max);
@@ -387,7 +386,9 @@ impl Snapshots {
             } else if jobs.all(|job| SnapshotFile::name_of(job.file_id) != name) {
                 // Removing a large file is slow, so rename it now and remove it in the background.
                 // The rename keeps a download from reusing the file.
-                let path = self.dir.join(format!("unused-{:016x}.snap", random()?));
+                let path = self
+                    .dir
+                    .join(format!("unused-{:016x}.snap", getrandom::u64()?));
                 fs::rename(self.dir.join(name), &path)?;
                 paths.push(path);
             }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use super::connection::{Connection, Remote};
 use super::resources;
+use crate::Security;
 use crate::stream::Stream;
-use crate::tls::Tls;
 
 /// Maximum number of connections.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -29,7 +29,7 @@ const FIRST_TOKEN: usize = 2;
 pub(super) struct Sockets {
     listener: TcpListener,
     registry: Registry,
-    tls: Option<Tls>,
+    security: Security,
     slots: Vec<Option<Connection>>,
     free: Vec<usize>,
     generation: u64,
@@ -48,11 +48,11 @@ pub(super) struct Sockets {
 }
 
 impl Sockets {
-    pub(super) fn new(listener: TcpListener, registry: Registry, tls: Option<Tls>) -> Self {
+    pub(super) fn new(listener: TcpListener, registry: Registry, security: Security) -> Self {
         Self {
             listener,
             registry,
-            tls,
+            security,
             slots: Vec::new(),
             free: Vec::new(),
             generation: 0,
@@ -80,7 +80,7 @@ impl Sockets {
             }
             match self.listener.accept() {
                 Ok((socket, _)) => {
-                    let accepted = Stream::accept(socket, self.tls.as_ref()).ok();
+                    let accepted = Stream::accept(socket, &self.security).ok();
                     let slot = accepted.and_then(|stream| self.add(stream, Remote::Unknown));
                     if let Some(connection) = slot.and_then(|slot| self.get_mut(slot)) {
                         connection.last_received = now;
@@ -145,7 +145,7 @@ impl Sockets {
 
     /// Starts connecting to a peer. Returns the connection's slot.
     pub(super) fn dial(&mut self, name: &str, address: SocketAddr, peer: NodeId) -> Option<usize> {
-        let stream = Stream::connect(name, address, self.tls.as_ref()).ok()?;
+        let stream = Stream::connect(name, address, &self.security).ok()?;
         self.add(stream, Remote::OutboundPeer(peer))
     }
 

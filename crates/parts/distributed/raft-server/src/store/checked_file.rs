@@ -5,7 +5,6 @@
 //! live pages when it opens the file. From then on, a page that is read again must match a checksum
 //! that is kept in memory. The file format is unchanged.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -62,7 +61,7 @@ pub(crate) fn is_corruption(error: &StoreError) -> bool {
 }
 
 pub(super) fn open(path: &Path) -> Result<(Database, CorruptionFlag), StoreError> {
-    let mut options = File::options();
+    let mut options = durable_files::private_options();
     options.read(true).write(true).create(true).truncate(false);
     let corruption = CorruptionFlag::default();
     let file = FileBackend::new(options.open(path)?)?;

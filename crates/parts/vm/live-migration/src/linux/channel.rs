@@ -8,11 +8,11 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::net::sockopt::{self, Timeout};
+use tcp_mesh::{Security, Stream};
 
 /// One stream between the hosts. A connection has one or more.
 ///
-/// Its two directions are used by two threads at the same time. TLS libraries with one object for
-/// both directions need an adapter, such as a pair of sockets and a thread that copies.
+/// Its two directions are used by two threads at the same time.
 pub struct Channel {
     pub(super) reader: Box<dyn Read + Send>,
     pub(super) writer: Box<dyn Write + Send>,
@@ -33,6 +33,7 @@ impl fmt::Debug for Channel {
 
 impl Channel {
     /// Wraps any stream. `close` must shut down one or both directions, and unblock a pending read.
+    /// The caller must have authenticated the other side.
     pub fn new(
         reader: impl Read + Send + 'static,
         writer: impl Write + Send + 'static,
@@ -46,23 +47,40 @@ impl Channel {
         }
     }
 
-    /// A TCP connection.
+    /// A plain TCP connection within this host, from either side.
+    ///
+    /// # Errors
+    ///
+    /// If it is not on a loopback address. Use [`over`](Self::over) there.
     pub fn tcp(stream: TcpStream) -> io::Result<Self> {
-        // Disable Nagle's algorithm, so that a page that the guest is waiting for is sent
-        // immediately.
-        stream.set_nodelay(true)?;
+        Self::over(Security::Loopback.accept(stream)?)
+    }
+
+    /// A connection from [`Security::dial`] or [`Port::accept`](super::Port::accept).
+    ///
+    /// # Errors
+    ///
+    /// If the TLS handshake fails. After `PermissionDenied`, further connections with the same
+    /// credentials would fail too.
+    pub fn over(stream: Stream) -> io::Result<Self> {
+        let socket = stream.socket();
         // Enable keepalive. Otherwise the connection to a host that has lost power or its network
         // would stay open for hours.
-        sockopt::set_socket_keepalive(&stream, true)?;
-        sockopt::set_tcp_keepidle(&stream, PEER_TIMEOUT / 2)?;
-        sockopt::set_tcp_keepintvl(&stream, PEER_TIMEOUT / 5)?;
+        sockopt::set_socket_keepalive(socket, true)?;
+        sockopt::set_tcp_keepidle(socket, PEER_TIMEOUT / 2)?;
+        sockopt::set_tcp_keepintvl(socket, PEER_TIMEOUT / 5)?;
         let silence = u32::try_from(PEER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
-        sockopt::set_tcp_user_timeout(&stream, silence)?;
-        let (reader, closer) = (stream.try_clone()?, stream.try_clone()?);
-        let socket = Some(stream.try_clone()?.into());
-        let channel = Self::new(reader, stream, move |how| {
+        sockopt::set_tcp_user_timeout(socket, silence)?;
+        socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+        stream.handshake()?;
+        socket.set_read_timeout(None)?;
+        let socket = match stream.is_plain() {
+            true => Some(socket.try_clone()?.into()),
+            false => None,
+        };
+        let channel = Self::new(stream.clone(), stream.clone(), move |how| {
             // Ignore errors, which mean that the socket is already closed.
-            let _ = closer.shutdown(how);
+            let _ = stream.socket().shutdown(how);
         });
         Ok(Self { socket, ..channel })
     }

@@ -16,9 +16,7 @@ use super::connection::{Clock, Writer, invalid_data_error, read_frame, read_some
 use super::memory::Memory;
 use super::sys::Faults;
 use super::{Channel, End, GuestRam};
-use crate::wire::{
-    Frame, FrameReader, FrameWriter, HEADER_LEN, Hello, Kind, Layout, NO_SECRET, VERSION,
-};
+use crate::wire::{Frame, FrameReader, FrameWriter, HEADER_LEN, Hello, Kind, Layout, VERSION};
 use crate::{
     Accepts, Destination, DestinationAction, DestinationEvent, DestinationPhase, Features, Message,
     PageBatch, PageRange, Section,
@@ -229,22 +227,8 @@ struct AcceptedStream {
 fn read_hello(mut channel: Channel) -> io::Result<(Hello, AcceptedStream)> {
     let mut frames = FrameReader::new();
     channel.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-    let frame = read_frame(&mut channel.reader, &mut frames);
-    let message = frame.map(|frame| frame.map(|frame| Message::decode(frame.payload)));
-    if message.is_err()
-        && let Some(rest) = frames.encrypted_handshake_remainder()
-    {
-        // Read the rest of the handshake before replying. Closing a stream with unread data could
-        // discard our reply.
-        channel.reader.read_exact(&mut vec![0; rest])?;
-        channel.writer.write_all(&NO_SECRET.to_le_bytes())?;
-        let kind = io::ErrorKind::PermissionDenied;
-        return Err(io::Error::new(
-            kind,
-            "the source has a secret, and this side has none",
-        ));
-    }
-    let message = message?;
+    let frame = read_frame(&mut channel.reader, &mut frames)?;
+    let message = frame.map(|frame| Message::decode(frame.payload));
     channel.set_read_timeout(None)?;
     let Some(Ok(Message::Hello(hello))) = message else {
         return Err(io::Error::other("a stream without a greeting"));

@@ -211,15 +211,6 @@ impl FrameReader {
         (kind == Kind::Pages && self.have == HEADER_LEN && length > 0).then_some(length)
     }
 
-    /// If the peer sent an encrypted handshake instead of a frame, returns the number of unread
-    /// bytes of its first record.
-    #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn encrypted_handshake_remainder(&self) -> Option<usize> {
-        let rest = self.header.strip_prefix(&super::SEAL)?;
-        let length = usize::from(u16::from_le_bytes([rest[0], rest[1]]));
-        Some((length + 2).saturating_sub(rest.len()))
-    }
-
     /// Completes a frame whose payload was read into another buffer and has this checksum. Returns
     /// the frame's connection epoch.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]

@@ -5,16 +5,6 @@ use super::message::{Fields, MessageError};
 /// The version of the protocol. There is only one so far, and others are rejected.
 pub const VERSION: u16 = 1;
 
-/// The version that a destination reports in [`Refusal::Version`] if it only accepts encrypted
-/// connections.
-pub const SEALED_VERSION: u16 = 0x8000 | VERSION;
-/// The first bytes of an encrypted connection. No frame begins with them.
-pub const SEAL: [u8; 8] = *b"\xffsealed1";
-/// Sent in place of the first record's length by a destination that has a different secret.
-pub const OTHER_SECRET: u16 = 0;
-/// Sent in place of the first record's length by a destination that has no secret.
-pub const NO_SECRET: u16 = u16::MAX;
-
 /// The guest's memory, which must be equal on both sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Layout {
@@ -102,7 +92,7 @@ pub struct Hello {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// The destination has another version of the protocol.
-    #[error("{}", describe_version(*.0))]
+    #[error("the destination speaks version {0}")]
     Version(u16),
     /// The destination's memory layout or machine configuration differs.
     #[error("the destination has {pages} pages of {page_size} bytes, machine {machine:#x}", pages = .0.pages, page_size = .0.page_size, machine = .0.machine)]
@@ -116,13 +106,6 @@ pub enum Refusal {
     /// A newer connection has replaced this one.
     #[error("connection {0} is not the latest")]
     Stale(u32),
-}
-
-fn describe_version(version: u16) -> String {
-    match version {
-        SEALED_VERSION => "the destination wants a secret".to_owned(),
-        version => format!("the destination speaks version {version}"),
-    }
 }
 
 impl Layout {

@@ -1,7 +1,6 @@
 //! The backup of a pair: it replays the primary's log, and takes over when the primary fails.
 
 use std::io::{self, BufReader};
-use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -15,8 +14,10 @@ use machine::vm_replay::{Ack, Backup, BackupRole, Outbox, Primary, Progress};
 use machine::{Board, kernel};
 use parking_lot::Mutex;
 use serde_bytes::ByteBuf;
+use tcp_mesh::Stream;
 
 use super::gate::{OutputGate, PendingOutput};
+use super::mesh::DIAL_TIMEOUT;
 use super::{Host, Pair};
 use crate::arbiter::Arbiter;
 use crate::checkpoint::Checkpoint;
@@ -47,7 +48,7 @@ pub(super) struct BackupHost {
 struct Link {
     backup: Mutex<Backup>,
     last_contact: Mutex<Instant>,
-    ack_stream: Mutex<TcpStream>,
+    ack_stream: Mutex<Stream>,
 }
 
 /// A job for the thread that replays the guest.
@@ -62,12 +63,14 @@ enum ReplayJob {
 impl BackupHost {
     /// Receives a copy of the other host's guest.
     pub(super) fn join(host: &Host, pair: &Pair, other: &str) -> Result<Self> {
-        let stream = TcpStream::connect(other)
-            .with_context(|| format!("cannot connect to the host at {other}"))?;
-        stream.set_nodelay(true)?;
-        let ack_stream = stream.try_clone()?;
+        let context = || format!("cannot connect to the host at {other}");
+        let stream = host
+            .security
+            .dial(other, DIAL_TIMEOUT)
+            .with_context(context)?;
+        let ack_stream = stream.clone();
         // This heartbeat tells the primary that the connection is from a backup.
-        link::send(&Message::Ack(Ack::default()), &ack_stream)?;
+        link::send(&Message::Ack(Ack::default()), &ack_stream).with_context(context)?;
         let mut stream = BufReader::new(stream);
         let first = link::read(&mut stream);
         let first = first.context("the other host did not send its guest")?;
@@ -301,7 +304,7 @@ impl Link {
     /// acknowledged on receipt, before it has been replayed.
     fn receive_messages(
         &self,
-        mut stream: BufReader<TcpStream>,
+        mut stream: BufReader<Stream>,
         to: &mpsc::Sender<ReplayJob>,
     ) -> io::Result<()> {
         loop {

@@ -1,7 +1,7 @@
 //! The connection to a backup: it carries a copy of the guest first, then the log.
 
 use std::io::{self, BufReader};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
@@ -13,6 +13,7 @@ use live_migration::linux::GuestRam;
 use machine::devices::disk_image::Disk;
 use machine::replay::LogSegment;
 use machine::vm_replay::Pos;
+use tcp_mesh::Stream;
 
 use super::Host;
 use super::gate::{DivergenceReport, OutputGate};
@@ -67,7 +68,7 @@ impl BackupConnection {
     /// are passed to `gate`.
     pub(super) fn new(
         host: &Host,
-        stream: TcpStream,
+        stream: Stream,
         guest: &Guest,
         gate: &Arc<OutputGate>,
         interval: Option<Duration>,
@@ -90,7 +91,7 @@ impl BackupConnection {
             ram: dirty_log.ram(),
             disk: disk.clone(),
         };
-        let ack_stream = stream.try_clone()?;
+        let ack_stream = stream.clone();
         thread::spawn(move || {
             // Ignore send errors, because the reading thread detects a broken connection.
             let _ = run_sender(stream, &begin, &source, &queue, &done, &sent);
@@ -267,14 +268,13 @@ fn blocks_message(blocks: Pages) -> (Message, u64) {
 }
 
 fn run_sender(
-    mut stream: TcpStream,
+    mut stream: Stream,
     begin: &Message,
     source: &CopySource,
     jobs: &mpsc::Receiver<SendJob>,
     copied: &mpsc::Sender<()>,
     bytes: &AtomicU64,
 ) -> io::Result<()> {
-    stream.set_nodelay(true)?;
     link::send(begin, &mut stream)?;
     if let Some(disk) = &source.disk {
         let sectors = disk.sectors();
@@ -296,10 +296,10 @@ fn run_sender(
         let _ = copied.send(());
     }
     // The job queue was closed. Shut the socket down, so that the reader thread exits too.
-    stream.shutdown(Shutdown::Both)
+    stream.socket().shutdown(Shutdown::Both)
 }
 
-fn receive_acks(gate: &OutputGate, backup_id: u64, stream: TcpStream) -> io::Result<()> {
+fn receive_acks(gate: &OutputGate, backup_id: u64, stream: Stream) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     loop {
         match link::read(&mut stream)? {

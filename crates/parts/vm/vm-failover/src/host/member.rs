@@ -1,8 +1,9 @@
 //! A member of a cluster. All members start with identical VMs and follow the same Raft log.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::mem;
-use std::net::TcpListener;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -50,10 +51,11 @@ impl Member {
             .members
             .get(cluster.member)
             .context("--member is not an index into --members, which counts from 0")?;
-        let context = || format!("cannot listen at {address}");
-        let listener = TcpListener::bind(address).with_context(context)?;
+        let port = host.listen(address)?;
         let disk = host.disk.as_deref().map(ReplicatedDisk::open_with_undo_log);
         let guest = boot_as_backup(host, disk.transpose()?)?;
+        // No other host has heard of this one yet, so an earlier failure does not use up the file.
+        use_up_first_start(&cluster.first_start)?;
         let (own_id, others) = assign_node_ids(&cluster.members, cluster.member);
         let (events, queue) = mpsc::channel();
         let (machine, commands) = mpsc::channel();
@@ -65,7 +67,7 @@ impl Member {
             incarnation: seed,
             machine: guest.digest()?,
         };
-        let mesh = Mesh::new(host, hello, listener, &others, move |from, message| {
+        let mesh = Mesh::new(host, hello, port, &others, move |from, message| {
             inputs.send(Input::Peer(from, message)).is_ok()
         });
         let members: Vec<_> = others.into_keys().chain([own_id]).collect();
@@ -291,6 +293,18 @@ impl RaftThread {
             }
         }
     }
+}
+
+/// Deletes the operator's permission durably, so that no restart finds it.
+fn use_up_first_start(file: &Path) -> Result<()> {
+    let deleted = fs::remove_file(file).and_then(|()| durable_files::sync_parent(file));
+    deleted.with_context(|| {
+        format!(
+            "cannot delete {}, so this is no first start, and a host that has restarted cannot \
+             return: to boot a new guest, stop all hosts, and create that file on each",
+            file.display()
+        )
+    })
 }
 
 /// Creates the machine that all hosts start with.

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
-use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
@@ -13,7 +12,7 @@ use machine::vm_replay::Ack;
 use parking_lot::Mutex;
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
-use tcp_mesh::{Acceptor, Inbox, frame};
+use tcp_mesh::{Acceptor, Inbox, Port, Security, Stream, frame};
 
 use super::Host;
 use crate::event::Observer;
@@ -75,7 +74,7 @@ impl Mesh {
     pub(super) fn new(
         host: &Host,
         local: Hello,
-        listener: TcpListener,
+        port: Port,
         others: &BTreeMap<NodeId, String>,
         on_message: impl Fn(NodeId, PeerMessage) -> bool + Clone + Send + 'static,
     ) -> Self {
@@ -85,7 +84,7 @@ impl Mesh {
         };
         let observer = Arc::clone(&host.observer);
         thread::spawn(move || {
-            let mut acceptor = Acceptor::new(listener);
+            let mut acceptor = Acceptor::new(port);
             loop {
                 let Ok((stream, inbox, hello)) = acceptor.try_accept(read_hello) else {
                     thread::sleep(RETRY_DELAY);
@@ -96,7 +95,7 @@ impl Mesh {
                 // Let the thread end if the connection breaks. The other host then opens a new
                 // connection.
                 thread::spawn(move || {
-                    stream.set_nonblocking(false)?;
+                    stream.socket().set_nonblocking(false)?;
                     let stream = inbox.unread().chain(stream);
                     receive_from_peer(stream, hello, &known, &*observer, &on_message)
                 });
@@ -105,7 +104,9 @@ impl Mesh {
         let senders = others.iter().map(|(&node, address)| {
             let (sender, queue) = mpsc::channel();
             let address = address.clone();
-            thread::spawn(move || while send_queued(local, &address, &queue) {});
+            let security = host.security.clone();
+            let observer = Arc::clone(&host.observer);
+            thread::spawn(move || keep_sending(local, &address, &security, &queue, &*observer));
             (node, sender)
         });
         Self(senders.collect())
@@ -118,7 +119,7 @@ impl Mesh {
     }
 }
 
-fn read_hello(stream: &mut TcpStream, inbox: &mut Inbox) -> io::Result<Hello> {
+fn read_hello(stream: &mut Stream, inbox: &mut Inbox) -> io::Result<Hello> {
     match inbox.receive(stream, |bytes| frame::decode(bytes, HELLO_BYTES_MAX))? {
         PeerMessage::Hello(hello) => Ok(hello),
         _ => Err(io::ErrorKind::InvalidData.into()),
@@ -144,38 +145,51 @@ fn receive_from_peer(
     Ok(())
 }
 
-/// Connects to a peer and sends the queued messages until the connection breaks. Returns `false`
-/// once the queue is closed, and `true` if the caller should reconnect.
-fn send_queued(local: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>) -> bool {
-    let sent = tcp_mesh::dial(address, DIAL_TIMEOUT).and_then(|mut stream| {
-        link::send(&PeerMessage::Hello(local), &mut stream)?;
-        while let Ok(message) = queue.recv() {
-            link::send(&message, &mut stream)?;
+/// Sends the queued messages to a peer, over as many connections as it takes, until the queue is
+/// closed.
+fn keep_sending(
+    local: Hello,
+    address: &str,
+    security: &Security,
+    queue: &mpsc::Receiver<PeerMessage>,
+    observer: &dyn Observer,
+) {
+    let send_queued = || {
+        let stream = security.dial(address, DIAL_TIMEOUT)?;
+        // Only the TLS handshake reads.
+        stream.socket().set_read_timeout(Some(DIAL_TIMEOUT))?;
+        link::send(&PeerMessage::Hello(local), &stream)?;
+        queue
+            .iter()
+            .try_for_each(|message| link::send(&message, &stream))
+    };
+    let mut has_reported = false;
+    while let Err(error) = send_queued() {
+        if error.kind() == io::ErrorKind::PermissionDenied && !has_reported {
+            has_reported = true;
+            observer.problem(&format!("cannot connect to the host at {address}: {error}"));
         }
-        Ok(())
-    });
-    if sent.is_ok() {
-        return false;
-    }
-    thread::sleep(RETRY_DELAY);
-    // Discard the messages that were queued while the peer was unreachable, because they are
-    // outdated.
-    loop {
-        match queue.try_recv() {
-            Ok(_) => {}
-            Err(TryRecvError::Empty) => return true,
-            Err(TryRecvError::Disconnected) => return false,
+        thread::sleep(RETRY_DELAY);
+        // Discard the messages that were queued while the peer was unreachable, because they are
+        // outdated.
+        loop {
+            match queue.try_recv() {
+                Ok(_) => {}
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => return,
+            }
         }
     }
 }
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const HELLO_BYTES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+    use std::net::{TcpListener, TcpStream};
 
     use machine::vm_replay::Pos;
 
@@ -204,7 +218,8 @@ mod tests {
         let others = BTreeMap::from([(2, other.local_addr().unwrap().to_string())]);
         let (sender, received) = mpsc::channel();
         let on_message = move |from, message| sender.send((from, message)).is_ok();
-        let mesh = Mesh::new(&host, hello, own, &others, on_message);
+        let port = host.security.adopt(own).unwrap();
+        let mesh = Mesh::new(&host, hello, port, &others, on_message);
 
         mesh.send(2, message.clone());
         drop(mesh);

@@ -1,6 +1,5 @@
 //! The primary, which is the host that runs the guest, with or without a backup.
 
-use std::net::TcpStream;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -9,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use machine::replay::RunOutcome;
 use machine::vm_replay::{Primary, PrimaryRole};
+use tcp_mesh::Stream;
 
 use super::backup_connection::BackupConnection;
 use super::gate::{DivergenceReport, OutputGate};
@@ -25,7 +25,7 @@ pub(super) struct PrimaryHost {
     checkpoints: Option<Duration>,
     guest: Guest,
     gate: Arc<OutputGate>,
-    join_requests: Receiver<TcpStream>,
+    join_requests: Receiver<Stream>,
     backup: Option<BackupConnection>,
     epoch: u64,
     /// When the last log segment was taken.
@@ -40,7 +40,7 @@ impl PrimaryHost {
         pair: &Pair,
         guest: Guest,
         gate: OutputGate,
-        join_requests: Receiver<TcpStream>,
+        join_requests: Receiver<Stream>,
     ) -> Result<Self> {
         if pair.faults.no_output_rule {
             gate.disable_output_rule();

@@ -12,16 +12,16 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 const BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct PemFile {
+pub(super) struct PemFile {
     /// The absolute path. Symbolic links are not resolved, because a renewal may replace them.
-    pub(crate) path: PathBuf,
-    pub(crate) bytes: Vec<u8>,
+    pub(super) path: PathBuf,
+    pub(super) bytes: Vec<u8>,
     /// Whether this is a regular file. Other files, such as pipes, can be read only once.
     is_regular: bool,
 }
 
 impl PemFile {
-    pub(crate) fn read(path: &Path) -> io::Result<Self> {
+    pub(super) fn read(path: &Path) -> io::Result<Self> {
         let read = || {
             let (file, mut bytes) = (File::open(path)?, Vec::new());
             let is_regular = file.metadata()?.is_file();
@@ -37,7 +37,7 @@ impl PemFile {
         read().map_err(|error: io::Error| unusable_file_error(path, error))
     }
 
-    pub(crate) fn read_again(&self) -> io::Result<Self> {
+    pub(super) fn read_again(&self) -> io::Result<Self> {
         match self.is_regular {
             true => Self::read(&self.path),
             false => Ok(self.clone()),
@@ -45,7 +45,7 @@ impl PemFile {
     }
 
     /// Parses the certificates in the file. Fails if there are none.
-    pub(crate) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
+    pub(super) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         let all = all.map_err(|error| match error {
             pem::Error::MissingSectionEnd { .. } => {
@@ -59,12 +59,12 @@ impl PemFile {
         }
     }
 
-    pub(crate) fn private_key(&self) -> io::Result<PrivateKeyDer<'static>> {
+    pub(super) fn private_key(&self) -> io::Result<PrivateKeyDer<'static>> {
         PrivateKeyDer::from_pem_slice(&self.bytes)
             .map_err(|error| unusable_file_error(&self.path, format_args!("no PEM key ({error})")))
     }
 }
 
-pub(crate) fn unusable_file_error(file: &Path, cause: impl Display) -> io::Error {
+pub(super) fn unusable_file_error(file: &Path, cause: impl Display) -> io::Error {
     io::Error::other(format!("{}: {cause}", file.display()))
 }

@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mutual_tls::{Authority, Issued, Tls, server_name};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConnection, Connection, HandshakeKind, ServerConnection};
+use tcp_mesh::tls::{Tls, server_name};
 use tempfile::TempDir;
 
 thread_local! {
@@ -22,7 +23,7 @@ impl log::Log for Logger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        if record.target().starts_with("mutual_tls") {
+        if record.target().starts_with("tcp_mesh") {
             WARNINGS.with_borrow_mut(|all| all.push(record.args().to_string()));
         }
     }
@@ -36,6 +37,32 @@ fn assert_one_warning(part: &str) {
     assert!(all.len() == 1 && all[0].contains(part), "{part}: {all:?}");
 }
 
+/// An operator's own CA, whose certificates name their hosts.
+struct Authority(CertifiedIssuer<'static, KeyPair>);
+
+struct Issued {
+    certificate: String,
+    key: String,
+}
+
+impl Authority {
+    fn new(name: &str) -> Self {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.distinguished_name.push(DnType::CommonName, name);
+        Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+    }
+
+    fn issue(&self, host: &str) -> Issued {
+        let key = KeyPair::generate().unwrap();
+        let params = CertificateParams::new([host.into()]).unwrap();
+        Issued {
+            certificate: params.signed_by(&key, &self.0).unwrap().pem(),
+            key: key.serialize_pem(),
+        }
+    }
+}
+
 struct Endpoint {
     dir: TempDir,
     tls: Tls,
@@ -46,8 +73,13 @@ fn files(dir: &Path) -> [PathBuf; 3] {
     ["ca", "certificate", "key"].map(|name| dir.join(name))
 }
 
+fn load(dir: &Path) -> Tls {
+    let [authority, certificate, key] = files(dir);
+    Tls::from_pem(&authority, &certificate, &key).unwrap()
+}
+
 fn issue(authority: &Authority) -> Issued {
-    authority.issue("test", &["localhost".into()]).unwrap()
+    authority.issue("localhost")
 }
 
 fn der(issued: &Issued) -> CertificateDer<'static> {
@@ -59,16 +91,12 @@ impl Endpoint {
         let _set_by_another_test = log::set_logger(&Logger);
         log::set_max_level(log::LevelFilter::Warn);
         let (dir, own) = (TempDir::new().unwrap(), issue(issuer));
-        let contents = [
-            &trusted.certificate_pem().unwrap(),
-            &own.certificate,
-            &own.key,
-        ];
+        let contents = [&trusted.0.pem(), &own.certificate, &own.key];
         for (path, text) in files(dir.path()).iter().zip(contents) {
             fs::write(path, text).unwrap();
         }
         Self {
-            tls: Tls::load(files(dir.path())).unwrap(),
+            tls: load(dir.path()),
             certificate: der(&own),
             dir,
         }
@@ -87,7 +115,7 @@ impl Endpoint {
 }
 
 fn cluster() -> (Authority, [Endpoint; 2]) {
-    let authority = Authority::new("old CA").unwrap();
+    let authority = Authority::new("old CA");
     let endpoints = [(); 2].map(|()| Endpoint::new(&authority, &authority));
     (authority, endpoints)
 }
@@ -135,8 +163,8 @@ fn renewed_certificates_are_used_from_the_next_handshake() {
 #[test]
 fn authority_is_replaced_without_a_failed_handshake() {
     let (old, [client, server]) = cluster();
-    let (new, retired) = (Authority::new("new CA").unwrap(), Endpoint::new(&old, &old));
-    let [old_pem, new_pem] = [&old, &new].map(|it| it.certificate_pem().unwrap());
+    let (new, retired) = (Authority::new("new CA"), Endpoint::new(&old, &old));
+    let [old_pem, new_pem] = [&old, &new].map(|it| it.0.pem());
     for endpoint in [&client, &server, &retired] {
         endpoint.write("ca", &format!("{old_pem}{new_pem}"));
         handshake(&client.tls, &server.tls).unwrap();
@@ -180,7 +208,7 @@ fn unfinished_renewal_keeps_the_old_pair_and_warns_once() {
 #[test]
 fn previous_credentials_stay_in_use_if_files_are_damaged_or_missing() {
     let (authority, [client, server]) = cluster();
-    client.write("ca", &authority.certificate_pem().unwrap()[..200]);
+    client.write("ca", &authority.0.pem()[..200]);
     let renewed = client.renew(&authority);
     assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
     assert_one_warning("ca: ");
@@ -192,14 +220,14 @@ fn previous_credentials_stay_in_use_if_files_are_damaged_or_missing() {
 #[test]
 fn certificate_from_new_ca_is_used_only_once_that_ca_is_trusted() {
     let (_, [client, server]) = cluster();
-    let new = Authority::new("new CA").unwrap();
+    let new = Authority::new("new CA");
     let renewed = server.renew(&new);
     assert_eq!(
         handshake(&client.tls, &server.tls).unwrap()[1],
         server.certificate
     );
     assert_one_warning("rejects it");
-    server.write("ca", &new.certificate_pem().unwrap());
+    server.write("ca", &new.0.pem());
     let client = Endpoint::new(&new, &new);
     assert_eq!(handshake(&client.tls, &server.tls).unwrap()[1], renewed);
 }
@@ -207,7 +235,7 @@ fn certificate_from_new_ca_is_used_only_once_that_ca_is_trusted() {
 #[test]
 fn renewal_that_drops_a_name_or_the_issuing_ca_is_accepted_with_a_warning() {
     let (authority, [client, server]) = cluster();
-    let moved = authority.issue("test", &["other.example".into()]).unwrap();
+    let moved = authority.issue("other.example");
     server.write("certificate", &moved.certificate);
     server.write("key", &moved.key);
     handshake(&client.tls, &server.tls).unwrap_err();
@@ -216,8 +244,8 @@ fn renewal_that_drops_a_name_or_the_issuing_ca_is_accepted_with_a_warning() {
     handshake(&client.tls, &server.tls).unwrap();
     assert_one_warning("other.example");
 
-    let stranger = Authority::new("another CA").unwrap();
-    server.write("ca", &stranger.certificate_pem().unwrap());
+    let stranger = Authority::new("another CA");
+    server.write("ca", &stranger.0.pem());
     for _ in 0..2 {
         handshake(&client.tls, &server.tls).unwrap_err();
     }
@@ -227,49 +255,71 @@ fn renewal_that_drops_a_name_or_the_issuing_ca_is_accepted_with_a_warning() {
 #[test]
 fn expired_certificate_is_reported_when_it_is_loaded() {
     let (_, [client, server]) = cluster();
-    let mut params = rcgen::CertificateParams::new(["localhost".into()]).unwrap();
+    let mut params = CertificateParams::new(["localhost".into()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2001, 1, 1);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = KeyPair::generate().unwrap();
     server.write("certificate", &params.self_signed(&key).unwrap().pem());
     server.write("key", &key.serialize_pem());
-    let expired = Tls::load(files(server.dir.path())).unwrap();
+    let expired = load(server.dir.path());
     assert_one_warning("has expired");
     handshake(&client.tls, &expired).unwrap_err();
 }
 
 #[test]
 fn clients_and_servers_may_have_different_authorities() {
-    let [of_clients, of_servers] = ["clients", "servers"].map(|name| Authority::new(name).unwrap());
+    let [of_clients, of_servers] = ["clients", "servers"].map(Authority::new);
     let client = Endpoint::new(&of_servers, &of_clients);
     let server = Endpoint::new(&of_clients, &of_servers);
     let renewed = [client.renew(&of_clients), server.renew(&of_servers)];
     assert_eq!(handshake(&client.tls, &server.tls).unwrap(), renewed);
 }
 
+/// Follows the steps in the README of `cluster-credentials`.
 #[test]
-fn ca_restored_from_its_key_issues_certificates_that_peers_accept() {
-    let (authority, [client, server]) = cluster();
-    let renewed = client.renew(&Authority::from_key_pem("old CA", &authority.key_pem()).unwrap());
-    assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
+fn issued_credentials_are_replaced_without_a_failed_handshake() {
+    let root = TempDir::new().unwrap();
+    let [a, b, old, new] = ["a", "b", "old", "new"].map(|name| root.path().join(name));
+    let read = |directory: &Path, name| fs::read(directory.join(name)).unwrap();
+    for directory in [&a, &b, &old, &new] {
+        tcp_mesh::issue_credentials(directory).unwrap();
+    }
+    for name in ["ca.crt", "tls.crt", "tls.key"] {
+        fs::write(a.join(name), read(&old, name)).unwrap();
+        fs::write(b.join(name), read(&old, name)).unwrap();
+    }
+    let [of_a, of_b, retired] = [&a, &b, &old].map(|it| Tls::from_directory(it).unwrap());
+    let both = [read(&old, "ca.crt"), read(&new, "ca.crt")].concat();
+    for (name, bytes) in [
+        ("ca.crt", both),
+        ("tls.crt", read(&new, "tls.crt")),
+        ("tls.key", read(&new, "tls.key")),
+        ("ca.crt", read(&new, "ca.crt")),
+    ] {
+        for host in [&a, &b] {
+            fs::write(host.join(name), &bytes).unwrap();
+            handshake(&of_a, &of_b).unwrap();
+            handshake(&of_b, &of_a).unwrap();
+        }
+    }
+    handshake(&retired, &of_a).unwrap_err();
 }
 
+#[cfg(unix)]
 #[test]
-fn renewed_key_is_used_only_if_the_key_check_accepts_it() {
-    let (authority, [client, server]) = cluster();
-    let check = |key: &Path| match key.with_file_name("exposed").exists() {
-        true => Err(io::Error::other("it is exposed")),
-        false => Ok(()),
-    };
-    let load = || Tls::load_checked(files(server.dir.path()), check);
-    let tls = load().unwrap();
-    server.write("exposed", "");
-    server.renew(&authority);
-    assert_eq!(handshake(&client.tls, &tls).unwrap()[1], server.certificate);
-    assert_one_warning("key: it is exposed");
-    load().unwrap_err();
+fn key_that_all_users_can_read_is_refused() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let root = TempDir::new().unwrap();
+    let directory = root.path().join("ours");
+    tcp_mesh::issue_credentials(&directory).unwrap();
+    fs::set_permissions(directory.join("tls.key"), PermissionsExt::from_mode(0o644)).unwrap();
+    Tls::from_directory(&directory).unwrap();
+    fs::set_permissions(&directory, PermissionsExt::from_mode(0o755)).unwrap();
+    let error = Tls::from_directory(&directory).unwrap_err().to_string();
+    assert!(error.contains("tls.key: all users can read"), "{error}");
 }
 
-/// The key file may be a pipe, as in `--tls-key <(decrypt key)`.
+/// The key file may be a pipe, such as a shell's `<(decrypt key)`.
 #[cfg(target_os = "linux")]
 #[test]
 fn key_file_that_is_a_pipe_is_read_only_once() {
@@ -281,7 +331,7 @@ fn key_file_that_is_a_pipe_is_read_only_once() {
     io::Write::write_all(&mut writer, &fs::read(key).unwrap()).unwrap();
     drop(writer);
     let pipe = format!("/proc/self/fd/{}", reader.as_raw_fd());
-    let tls = Tls::load([authority, certificate, pipe.into()]).unwrap();
+    let tls = Tls::from_pem(&authority, &certificate, pipe.as_ref()).unwrap();
     handshake(&client.tls, &tls).unwrap();
     assert_eq!(WARNINGS.take(), [""; 0]);
 }

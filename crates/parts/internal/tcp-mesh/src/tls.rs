@@ -1,19 +1,39 @@
-//! Reloads the certificate, key and CA files when they are renewed.
+//! Mutual TLS 1.3, from PEM files that may be renewed.
 
-use std::io::{self, Write};
+mod config;
+mod errors;
+mod pem_file;
+mod session;
+mod verifier;
+
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
-use std::{fmt, mem};
+use std::{fmt, io, mem};
 
+use log::warn;
 use parking_lot::{Mutex, MutexGuard};
-use rustls::{CertificateError, ClientConfig, ServerConfig};
+use rustls::{CertificateError, ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
-use crate::config::{Configs, describe_error};
-use crate::pem_file::{PemFile, unusable_file_error};
+use crate::stream::Stream;
+use config::Configs;
+pub use config::server_name;
+pub use errors::{describe_error, explain_error};
+use pem_file::{PemFile, unusable_file_error};
+pub(crate) use session::Session;
+#[cfg(feature = "issue")]
+pub(crate) use verifier::MEMBER_NAME;
+
+/// The files in a directory of credentials: the CAs' certificates, a certificate and its key.
+pub(crate) const FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
 type KeyCheck = fn(&Path) -> io::Result<()>;
 
-/// The certificate and key of one server or client, and the CAs that it trusts. Clones share them.
+/// The certificate and key of one server or client, and the certificate authorities (CAs) that it
+/// trusts. Clones share them.
+///
+/// The files are read again for each connection, so they can be renewed while the program runs. An
+/// incomplete or mismatched renewal is logged, and the previous contents stay in use.
 #[derive(Clone)]
 pub struct Tls(Arc<Mutex<State>>);
 
@@ -30,21 +50,27 @@ struct State {
 }
 
 impl Tls {
-    /// Loads three PEM files: the CAs' certificates, this endpoint's certificate and its key.
+    /// Loads `ca.crt`, `tls.crt` and `tls.key` from a directory, such as one that the command
+    /// `cluster-credentials` has created.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be used, or all users can read the key. The message names the file.
+    pub fn from_directory(directory: &Path) -> io::Result<Self> {
+        Self::load(FILES.map(|name| directory.join(name)), check_private)
+    }
+
+    /// Loads the CAs' certificates, this endpoint's certificate and its key from PEM files.
     ///
     /// # Errors
     ///
     /// If a file cannot be used. The message names it.
-    pub fn load(files: [impl AsRef<Path>; 3]) -> io::Result<Self> {
-        Self::load_checked(files, |_| Ok(()))
+    pub fn from_pem(authority: &Path, certificate: &Path, key: &Path) -> io::Result<Self> {
+        Self::load([authority, certificate, key], |_| Ok(()))
     }
 
-    /// Like [`load`](Self::load), but the key's file and each renewal of it must pass `check_key`.
-    ///
-    /// # Errors
-    ///
-    /// If a file cannot be used, or the check fails. The message names the file.
-    pub fn load_checked(files: [impl AsRef<Path>; 3], check_key: KeyCheck) -> io::Result<Self> {
+    /// The key's file and each renewal of it must pass `check_key`.
+    fn load(files: [impl AsRef<Path>; 3], check_key: KeyCheck) -> io::Result<Self> {
         let [authority, certificate, key] = files.map(|path| PemFile::read(path.as_ref()));
         let configs = check_key_and_build_configs([authority?, certificate?, key?], check_key)?;
         if let Some(rustls::Error::InvalidCertificate(
@@ -52,10 +78,7 @@ impl Tls {
         )) = configs.rejection
         {
             let [_, certificate, _] = &configs.files;
-            warn(&format!(
-                "{} has expired: renew it",
-                certificate.path.display()
-            ));
+            warn!("{} has expired: renew it", certificate.path.display());
         }
         Ok(Self(Arc::new(Mutex::new(State {
             was_accepted: configs.rejection.is_none(),
@@ -78,15 +101,31 @@ impl Tls {
         self.renew_and_lock_state().configs.server.clone()
     }
 
-    /// Returns the contents of the three PEM files that a new connection would use, in the same
-    /// order as the arguments of [`load`](Self::load).
-    #[must_use]
-    pub fn pem(&self) -> [Vec<u8>; 3] {
-        self.renew_and_lock_state()
-            .configs
-            .files
-            .clone()
-            .map(|file| file.bytes)
+    /// Begins a session with the server at `HOST:PORT`.
+    ///
+    /// # Errors
+    ///
+    /// If the host is neither a DNS name nor an IP address.
+    pub fn client(&self, address: &str) -> io::Result<ClientConnection> {
+        ClientConnection::new(self.client_config(), server_name(address)?).map_err(io::Error::other)
+    }
+
+    /// Like [`client`](Self::client), on a socket that is connected to that server.
+    ///
+    /// # Errors
+    ///
+    /// If the host is neither a DNS name nor an IP address.
+    pub fn connect(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
+        Stream::encrypted(socket, self.client(address)?.into())
+    }
+
+    /// Begins a session with a client.
+    ///
+    /// # Errors
+    ///
+    /// If the TLS library fails.
+    pub fn server(&self) -> io::Result<ServerConnection> {
+        ServerConnection::new(self.server_config()).map_err(io::Error::other)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -99,10 +138,10 @@ impl Tls {
         if mem::replace(&mut state.refusal, refusal) != state.refusal
             && let Some(reason) = &state.refusal
         {
-            warn(&format!(
+            warn!(
                 "cannot renew TLS credentials ({reason}): the previous ones stay in use until \
                  this is corrected"
-            ));
+            );
         }
         state
     }
@@ -122,11 +161,11 @@ impl State {
         if !lost.is_empty() {
             let [authority, certificate, _] =
                 self.configs.files.each_ref().map(|it| it.path.display());
-            warn(&format!(
+            warn!(
                 "renewed TLS credentials are in use, but {certificate} with the CAs in {authority} \
                  is no longer valid for {}: if peers rely on that, correct the files",
                 lost.join(" and ")
-            ));
+            );
         }
         authority.and(pair)
     }
@@ -168,14 +207,21 @@ fn check_key_and_build_configs(files: [PemFile; 3], check_key: KeyCheck) -> io::
     Configs::new(files)
 }
 
-/// Logs a warning, or prints it if the program has no logger. It must not be lost, because the old
-/// certificate will expire.
-fn warn(text: &str) {
-    if log::max_level() == log::LevelFilter::Off {
-        let _nowhere_to_report = writeln!(io::stderr(), "warning: {text}");
-    } else {
-        log::warn!("{text}");
+#[cfg(unix)]
+fn check_private(key: &Path) -> io::Result<()> {
+    use std::os::unix::fs::MetadataExt;
+
+    let others_may_enter = key.with_file_name(".").metadata()?.mode() & 0o001 != 0;
+    let others_may_read = key.metadata()?.mode() & 0o004 != 0;
+    if others_may_enter && others_may_read {
+        return Err(io::Error::other("all users can read it: use chmod o-r"));
     }
+    Ok(())
+}
+
+#[cfg(not(unix))]
+fn check_private(_: &Path) -> io::Result<()> {
+    Ok(())
 }
 
 impl fmt::Debug for Tls {

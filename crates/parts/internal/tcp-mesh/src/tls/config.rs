@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{
+    Resumption, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -12,23 +14,25 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
-use crate::pem_file::{PemFile, unusable_file_error};
+use super::errors::describe_error;
+use super::pem_file::{PemFile, unusable_file_error};
+use super::verifier::MemberVerifier;
 
 /// The contents of the three PEM files, and the client and server configurations built from them.
-pub(crate) struct Configs {
-    pub(crate) files: [PemFile; 3],
-    pub(crate) client: Arc<ClientConfig>,
-    pub(crate) server: Arc<ServerConfig>,
+pub(super) struct Configs {
+    pub(super) files: [PemFile; 3],
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
     /// Why the CA does not accept this endpoint's own certificate. That alone is no error, because
     /// servers and clients may have different CAs.
-    pub(crate) rejection: Option<rustls::Error>,
+    pub(super) rejection: Option<rustls::Error>,
     /// The subject alternative names of the certificate, and the roles (client, server) in which a
     /// peer with the same CAs would accept it.
-    pub(crate) uses: BTreeSet<String>,
+    pub(super) uses: BTreeSet<String>,
 }
 
 impl Configs {
-    pub(crate) fn new(files: [PemFile; 3]) -> io::Result<Self> {
+    pub(super) fn new(files: [PemFile; 3]) -> io::Result<Self> {
         let [authority, certificate, key] = &files;
         let mut roots = RootCertStore::empty();
         for root in authority.certificates()? {
@@ -56,10 +60,14 @@ impl Configs {
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), private_key.clone_key())
             .map_err(unusable_pair)?;
+        let servers = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+            .build()
+            .map_err(io::Error::other)?;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
             .map_err(io::Error::other)?
-            .with_root_certificates(roots)
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(MemberVerifier(servers)))
             .with_client_auth_cert(chain, private_key)
             .map_err(unusable_pair)?;
         // Disable session resumption. A resumed session does not check the certificate, so it would
@@ -109,7 +117,7 @@ fn subject_alt_names(certificate: &CertificateDer<'_>) -> BTreeSet<String> {
     }
 }
 
-/// Returns the name that the certificate of the server at `address` (`HOST:PORT`) must contain.
+/// Returns the host of `HOST:PORT`, as the name of a server.
 ///
 /// # Errors
 ///
@@ -120,30 +128,11 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(io::Error::other)
 }
 
-/// Describes a TLS error, with advice for common certificate mistakes.
-#[must_use]
-pub fn describe_error(error: &rustls::Error) -> String {
-    // These errors come from webpki, which is not a direct dependency, so match their names.
-    let cause = format!("{error:?}");
-    if cause.contains("UnsupportedCertVersion") {
-        return "the certificate has version 1, but TLS needs version 3. Run `openssl x509 -req` \
-                with -extfile FILE, where FILE has a line such as subjectAltName=IP:127.0.0.1"
-            .to_owned();
-    }
-    if cause.contains("CaUsedAsEndEntity") {
-        return "a CA certificate cannot identify a server or client: use the CA to sign a \
-                separate certificate for each"
-            .to_owned();
-    }
-    error.to_string()
-}
-
 /// Returns the cryptography provider that all configurations use.
-#[must_use]
 #[expect(
     deprecated,
     reason = "the post-quantum provider takes much longer to build"
 )]
-pub fn provider() -> CryptoProvider {
+fn provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
