@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks the rules of this workspace that no cargo command checks.
 
-usage: check_workspace.py deprecations|edges|features|layers|scripts|tests|thin...
+usage: check_workspace.py deprecations|edges|features|layers|printing|scripts|tests|thin...
 """
 
 import graphlib
@@ -22,12 +22,29 @@ VMM_CRATES_MAX = 18
 LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
+    "cluster-credentials",
     "documented-programs",
     "released-data",
     "test-support",
     "unikernel",
     "workspace-hack",
     "x86-dbt-unicorn",
+}
+# Programs, guests, and helpers of tests.
+PRINTING_PACKAGES = {"softmetal", "test-support", "unikernel", "x86-oracle"}
+PRINTING_FILES = {
+    # A program asks for this display.
+    "crates/rdd/src/executor/progress.rs",
+    # Each of these is the `main` of a process.
+    "crates/rdd/src/executor/cluster/worker.rs",
+    "crates/parts/kvm/kvm-launcher/src/lib.rs",
+    "crates/parts/kvm/soft-kvm-core/src/server/broker.rs",
+    "crates/parts/kvm/soft-kvm-core/src/server/sandbox.rs",
+    "crates/parts/kvm/soft-kvm-core/src/server/start.rs",
+    "crates/parts/kvm/soft-kvm/src/server.rs",
+    # The logger of the preloaded library, and its last words before it aborts.
+    "crates/parts/kvm/soft-kvm/src/host_memory.rs",
+    "crates/parts/kvm/soft-kvm/src/logger.rs",
 }
 # These files and tests need features that the shards `kafka`, `parquet` and `s3` enable.
 TESTED_BY_SHARDS = {
@@ -171,6 +188,18 @@ def root_names(code: str) -> list[str]:
     return re.findall(r"crate::(\w+)", code) + grouped
 
 
+def printing() -> Iterator[str]:
+    """Libraries log through `log`, and leave standard error to their programs."""
+    for directory, package in packages().items():
+        if not directory.is_relative_to("crates") or package["name"] in PRINTING_PACKAGES:
+            continue
+        for path in (directory / "src").rglob("*.rs"):
+            is_library = not {"bin", "main.rs", "tests", "tests.rs"} & set(path.parts)
+            prints = re.search(r"\beprint(ln)?!|stderr\(\)\.write|!\(\S*stderr\(\)", code_of(path))
+            if is_library and prints and str(path) not in PRINTING_FILES:
+                yield f"{path} prints to standard error: return an error, or use `log`"
+
+
 def thin() -> Iterator[str]:
     """The example VMM compiles few of our crates, and `kvm-host` compiles no C."""
 
@@ -238,7 +267,7 @@ def tests() -> Iterator[str]:
 
 def main() -> None:
     os.chdir(Path(__file__).resolve().parents[1])
-    functions = (deprecations, edges, features, layers, scripts, tests, thin)
+    functions = (deprecations, edges, features, layers, printing, scripts, tests, thin)
     checks = {check.__name__: check for check in functions}
     if not sys.argv[1:] or not checks.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
