@@ -57,6 +57,8 @@ pub struct DeviceQueue<R> {
     pub(crate) has_pending: bool,
     /// Whether the queue has failed, and its device will never return the outstanding chains.
     pub(crate) is_abandoned: bool,
+    /// Whether requests must return in the order of the available ring.
+    pub(crate) is_ordered: bool,
     /// Tells this queue from one that replaces it.
     pub(crate) serial: u64,
 }
@@ -206,6 +208,7 @@ impl<R: Ring> DeviceQueue<R> {
             broken: None,
             has_pending: false,
             is_abandoned: false,
+            is_ordered: config.config().features.in_order,
             serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
         }
     }

@@ -81,7 +81,7 @@ impl InFlight {
             head = queue.pop(&mut self.scratch)?;
         }
         Ok(head.map(|head| {
-            let record = self.record(head, queue.config().config().features.in_order);
+            let record = self.record(head, queue.is_ordered);
             self.owned_chain(record)
         }))
     }
@@ -146,7 +146,7 @@ impl InFlight {
         if let Some(fault) = self.fault {
             return Err(UsedError::Ring(fault));
         }
-        if !queue.config().config().features.in_order {
+        if !queue.is_ordered {
             return self.add_used(queue, index, written);
         }
         // With `VIRTIO_F_IN_ORDER`, return chains oldest first and stop at the first unfinished

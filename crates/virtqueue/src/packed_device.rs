@@ -6,7 +6,7 @@ use crate::chain::{Appender, Chain, ChainError};
 use crate::descriptor::{INDIRECT, NEXT, PackedDescriptor, WRITE, used_flags};
 use crate::device::{DeviceCounters, Head, PUT_BACK_ORDER_MESSAGE, QueueError, UsedError};
 use crate::notify::{Notify, Pending};
-use crate::packed_event::{PackedEvent, Position};
+use crate::packed_event::{IN_USE, PackedEvent, Position};
 use crate::ring::Area;
 use crate::{ActiveConfig, Fault, Ring, RingFeatures};
 
@@ -14,7 +14,7 @@ use crate::{ActiveConfig, Fault, Ring, RingFeatures};
 pub(crate) struct PackedDevice<R> {
     pub(crate) ring: R,
     features: RingFeatures,
-    size: u16,
+    pub(crate) size: u16,
     /// The next descriptor to read.
     pub(crate) next_avail: Position,
     /// The next descriptor to write as used.
@@ -34,6 +34,8 @@ pub(crate) struct PackedDevice<R> {
     in_flight: Box<[bool; 1 << 16]>,
     /// The descriptor flag that makes a buffer of an indirect table writable, or 0 to ignore it.
     pub(crate) table_write_flag: u16,
+    /// Whether the event suppression structure carries the mark [`IN_USE`].
+    is_in_use: bool,
     pub(crate) kicks_enabled: bool,
     pub(crate) counters: DeviceCounters,
 }
@@ -63,6 +65,7 @@ impl<R: Ring> PackedDevice<R> {
                 .try_into()
                 .expect("an entry for each id"),
             table_write_flag: WRITE,
+            is_in_use: false,
             kicks_enabled: true,
             counters: DeviceCounters::default(),
         }
@@ -177,7 +180,7 @@ impl<R: Ring> PackedDevice<R> {
     /// Loads one of a descriptor's two words. Word 1 contains the flags, and `Acquire` keeps later
     /// loads from being reordered before it.
     #[inline(always)]
-    fn load(&self, slot: u16, word: usize) -> Result<u64, Fault> {
+    pub(crate) fn load(&self, slot: u16, word: usize) -> Result<u64, Fault> {
         let at = 2 * usize::from(slot) + word;
         self.ring.load_u64(Area::Descriptors, at, Acquire)
     }
@@ -374,7 +377,7 @@ impl<R: Ring> PackedDevice<R> {
 
     pub(crate) fn enable_kicks(&mut self) -> Result<Pending, QueueError> {
         self.kicks_enabled = true;
-        self.write_event_suppression(if self.features.event_idx {
+        self.write_event_suppression(if self.features.event_idx && !self.is_in_use {
             PackedEvent::Descriptor(self.next_avail)
         } else {
             PackedEvent::Enable
@@ -391,9 +394,17 @@ impl<R: Ring> PackedDevice<R> {
         }
     }
 
+    /// Sets or removes the mark [`IN_USE`], and asks for all kicks.
+    pub(crate) fn set_in_use(&mut self, is_in_use: bool) -> Result<(), Fault> {
+        self.is_in_use = is_in_use;
+        self.kicks_enabled = true;
+        self.write_event_suppression(PackedEvent::Enable)
+    }
+
     fn write_event_suppression(&self, event: PackedEvent) -> Result<(), Fault> {
+        let mark = if self.is_in_use { IN_USE } else { 0 };
         self.ring
-            .store_u32(Area::Device, 0, event.encode(), Relaxed)
+            .store_u32(Area::Device, 0, event.encode() | mark, Relaxed)
     }
 
     /// Returns the number of slots that have been popped but not yet published as used.

@@ -119,6 +119,11 @@ fn need_event(event: Position, new: Position, count: u16, size: u16) -> bool {
     (new_slot - i32::from(count)..new_slot).contains(&slot)
 }
 
+/// The position with which a recovered device marks its event suppression structure until it
+/// releases the queue. It is a valid one, and the driver ignores it unless the flags ask for a
+/// kick at one descriptor (virtio 1.3, 2.8.10).
+pub(crate) const IN_USE: u32 = WRAP;
+
 const FLAGS_DISABLE: u16 = flags(virtio_ring::VRING_PACKED_EVENT_FLAG_DISABLE);
 const FLAGS_DESC: u16 = flags(virtio_ring::VRING_PACKED_EVENT_FLAG_DESC);
 const WRAP: u32 = 1 << virtio_ring::VRING_PACKED_EVENT_F_WRAP_CTR;

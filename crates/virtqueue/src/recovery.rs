@@ -1,54 +1,51 @@
-//! Resuming a queue in another process, after its device has crashed, and following the front end's
-//! memory maps.
+//! Resuming a queue in another process, after its device has stopped or crashed.
 //!
 //! A vhost-user front end does not know where a dead back end stopped. QEMU guesses the used index,
 //! or repeats an old position for a packed queue, and Cloud Hypervisor guesses the available index.
-//! A [`RecoverableRing`] therefore keeps the position in the ring itself, in fields that belong to
-//! the device and that the driver does not read.
+//! A ring has no room for a list of the chains in flight, so a device chooses its [`Tracking`].
 //!
 //! This module is a layer for transports. `Vring` and the `vhost-user` crate already use it.
 
 #[cfg(unix)]
 mod memory_map;
-mod packed;
-mod split;
 
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::Ordering::{Acquire, Relaxed};
 
-use crate::descriptor::RawDescriptor;
+use crate::descriptor::{AVAIL, PackedDescriptor};
 use crate::device::DeviceSide;
+use crate::packed_device::PackedDevice;
+use crate::packed_event::{IN_USE, PackedEvent, Position};
 use crate::ring::Area;
-use crate::split::{USED_IDX, avail_slot, used_id};
-use crate::{ActiveConfig, Config, DeviceQueue, Fault, Layout, Notify, Ring};
+use crate::split::{AVAIL_IDX, USED_IDX, used_id, used_length};
+use crate::split_device::SplitDevice;
+use crate::{ActiveConfig, DeviceQueue, Fault, Notify, Ring};
 #[cfg(unix)]
 pub use memory_map::maps_same_bytes;
 
-/// A device's ring from which [`DeviceQueue::recover`] can tell the chains that the driver has not
-/// got back.
-///
-/// A split queue can be recovered after a crash at any point, even with out-of-order completions. A
-/// used descriptor of a packed queue overwrites an available one, so that queue can be recovered
-/// only if no chain was completed since its position was [recorded](DeviceQueue::record_position).
+/// How the next device can tell which chains the driver has not got back.
 #[derive(Debug)]
-pub struct RecoverableRing<R> {
-    ring: R,
-    config: Config,
-    /// The used index or the packed record as this device has left it.
-    own_position: AtomicU16,
-    /// The record with which this device marks a packed queue as having chains in flight.
-    in_flight_record: u16,
+pub enum Tracking {
+    /// Chains return in the order of the available ring, so a slow one delays later ones. A split
+    /// queue then resumes at its used index. A packed queue has none, and is refused after a crash.
+    InOrder,
+    /// Chains return in any order, and nothing records that. A queue with unreturned chains is
+    /// refused, unless the previous device is known to have returned all that it took.
+    Untracked {
+        /// Whether the previous device has [released](DeviceQueue::release) the queue.
+        was_released: bool,
+    },
 }
 
 /// Why a queue cannot be resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
-    /// The previous device of a packed queue ended while it was returning chains.
+    /// The previous device has not released the queue, and has left no record of its chains.
     #[error(
-        "the previous back end left requests in flight, which a packed ring cannot recover: reset \
-         the device, and use split rings if the back end must survive crashes"
+        "the previous back end ended without stopping the ring, and no inflight region tells which \
+         requests it has returned: reset the device"
     )]
-    PackedInFlight,
+    Untracked,
     /// The descriptors of a packed queue show that the device cannot have stopped at this position.
     #[error(
         "the packed ring is not at position {position:#x}, and its real position is unknown: reset \
@@ -69,192 +66,162 @@ pub enum RecoveryError {
     Ring(#[from] Fault),
 }
 
-impl<R: Ring> RecoverableRing<R> {
-    /// Returns whether the ring is as the driver has initialized it. That tells a new ring from one
-    /// whose position has wrapped around.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the ring is inaccessible.
-    pub fn is_new(&self) -> Result<bool, Fault> {
-        match self.config.layout {
-            Layout::Split => self.is_new_split(),
-            Layout::Packed => Ok(self.load_position()? == packed::NO_RECORD),
-        }
-    }
-
-    fn load_position(&self) -> Result<u16, Fault> {
-        match self.config.layout {
-            Layout::Split => self.used_index(),
-            Layout::Packed => Ok(self.load_event()?.1),
-        }
-    }
-
-    fn is_split(&self) -> bool {
-        self.config.layout == Layout::Split
-    }
-}
-
-impl<R: Ring> DeviceQueue<RecoverableRing<R>> {
+impl<R: Ring> DeviceQueue<R> {
     /// Starts a new queue, or resumes one that has been stopped or whose device has crashed. The
-    /// queue first yields the chains that the driver has not got back, even if the previous device
-    /// has executed them. Serve it once before waiting for a kick.
+    /// device first gets the chains that the driver has not got back, even if the previous device
+    /// has executed them. Serve the queue once before waiting for a kick.
     ///
-    /// `base` is the position that the front end has sent. It counts only for a packed queue that
-    /// has no record. The second result tells whether to interrupt the driver, because the previous
-    /// device may have ended just before it did so.
+    /// `base` is the position that the front end has sent, which counts only for a packed queue.
+    /// The second result tells whether to interrupt the driver, because the previous device may
+    /// have ended just before it did so.
     ///
     /// # Errors
     ///
-    /// Fails if the position of a packed queue is unknown, or if the ring is inaccessible.
+    /// Fails if the queue's position is unknown, or if the ring is inaccessible.
     pub fn recover(
         config: &ActiveConfig,
         ring: R,
         base: u16,
+        tracking: Tracking,
     ) -> Result<(Self, Notify), RecoveryError> {
-        let ring = RecoverableRing {
-            ring,
-            config: *config.config(),
-            own_position: AtomicU16::new(0),
-            in_flight_record: packed::choose_in_flight_record(config.config().size),
-        };
-        (ring.own_position).store(ring.load_position()?, Ordering::Relaxed);
         let mut queue = Self::new(config, ring);
+        let is_unused = queue.is_unused()?;
         match &mut queue.side {
-            DeviceSide::Split(side) => {
-                if let Some(position) = side.ring.recover_split()? {
-                    side.resume(position, None);
+            DeviceSide::Split(side) => side.resume(side.used_index()?, None),
+            DeviceSide::Packed(side) => side.resume(side.released_position(base)?, false),
+        }
+        match tracking {
+            Tracking::InOrder => queue.is_ordered = true,
+            Tracking::Untracked { was_released } => {
+                if !was_released && !is_unused && queue.may_have_overtaken_chains()? {
+                    return Err(RecoveryError::Untracked);
                 }
             }
-            DeviceSide::Packed(side) => {
-                if let Some(position) = side.ring.recover_packed(base)? {
-                    side.resume(position, false);
-                }
-            }
+        }
+        if let DeviceSide::Packed(side) = &mut queue.side {
+            side.set_in_use(true)?;
         }
         let notify = queue.needs_interrupt()?;
         Ok((queue, notify))
     }
 
-    /// Like [`set_ring`](Self::set_ring), for the accessor that the recoverable ring wraps.
-    pub fn move_ring(&mut self, ring: R) {
-        match &mut self.side {
-            DeviceSide::Split(side) => side.ring.ring = ring,
-            DeviceSide::Packed(side) => side.ring.ring = ring,
+    /// Ends the use of a drained queue. Returns the position at which the next device starts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ring is inaccessible.
+    pub fn release(&mut self) -> Result<u16, Fault> {
+        let state = self.state_with_chains_in_flight();
+        // A failed queue still has chains in flight, which later ones may have overwritten.
+        let is_intact = self.is_ordered || state.next_avail == state.next_used;
+        if is_intact && let DeviceSide::Packed(side) = &mut self.side {
+            side.set_in_use(false)?;
+        }
+        Ok(state.next_used)
+    }
+
+    /// Returns whether the ring looks as if no chain had ever been returned in it. That tells a new
+    /// ring from one whose position has wrapped around.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ring is inaccessible.
+    pub fn is_unused(&self) -> Result<bool, Fault> {
+        let last = self.config().config().size - 1;
+        match &self.side {
+            DeviceSide::Split(side) => {
+                let id = side.ring.load_u32(Area::Device, used_id(last), Relaxed)?;
+                let length = (side.ring).load_u32(Area::Device, used_length(last), Relaxed)?;
+                Ok(side.used_index()? == 0 && id == 0 && length == 0)
+            }
+            DeviceSide::Packed(side) => {
+                let is_blank = side.ring.load_descriptor(last)? == [0; 2];
+                let is_of_first_lap = side.is_of_lap(Position::new(last, true))?;
+                Ok(side.next_used == Position::START && (is_blank || is_of_first_lap))
+            }
         }
     }
 
-    /// Checks that no other device has returned chains. Call this before serving or draining the
-    /// queue, because a device may learn late that its front end has replaced it.
+    /// Checks that no other device has returned chains of a split queue. Call this before serving
+    /// or draining the queue, because a device may learn late that its front end has replaced it.
     ///
     /// # Errors
     ///
     /// Fails if the position has changed, or if the ring is inaccessible.
     pub fn check_position(&self) -> Result<(), RecoveryError> {
-        let ring = self.ring();
-        if ring.load_position()? != ring.own_position.load(Ordering::Relaxed) {
-            return Err(RecoveryError::TakenOver);
+        match &self.side {
+            DeviceSide::Split(side) if side.used_index()? != side.published() => {
+                Err(RecoveryError::TakenOver)
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
-    /// Returns whether every other device would refuse the queue, because it is packed and only
-    /// this one knows its position. In any other state, a device whose front end has disconnected
-    /// must leave the ring alone, since a successor may serve it.
-    #[must_use]
-    pub fn is_exclusive(&self) -> bool {
-        let ring = self.ring();
-        !ring.is_split() && ring.load_position() == Ok(ring.in_flight_record)
-    }
-
-    /// Records the position of a packed queue, if every chain after it is intact. Call this after
-    /// each flush, before the interrupt.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the ring is inaccessible.
-    pub fn record_position(&mut self) -> Result<(), Fault> {
-        let DeviceSide::Packed(side) = &self.side else {
-            return Ok(());
+    /// A packed queue that has got this far was released, so only a split one is in doubt.
+    fn may_have_overtaken_chains(&self) -> Result<bool, Fault> {
+        let DeviceSide::Split(side) = &self.side else {
+            return Ok(false);
         };
-        let is_idle = side.next_avail == side.next_used;
-        let is_intact = is_idle || side.ring.config.features.in_order;
-        if is_intact && side.unpublished() == 0 {
-            side.ring.record_packed(side.next_used)?;
-        }
-        Ok(())
+        Ok(side.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)? != side.published())
     }
 }
 
-// The ring changes only the few accesses with which a device pops and returns chains, so other
-// queues pay nothing for recovery.
-impl<R: Ring> Ring for RecoverableRing<R> {
-    fn load_u16(&self, area: Area, index: usize, order: Ordering) -> Result<u16, Fault> {
-        let slot = index.checked_sub(avail_slot(0));
-        let slot = slot.and_then(|slot| u16::try_from(slot).ok());
-        match slot {
-            Some(slot) if self.is_split() && area == Area::Driver && slot < self.config.size => {
-                self.pending_head(slot)
-            }
-            _ => self.ring.load_u16(area, index, order),
+impl<R: Ring> SplitDevice<R> {
+    fn used_index(&self) -> Result<u16, Fault> {
+        self.ring.load_u16(Area::Device, USED_IDX, Relaxed)
+    }
+}
+
+impl<R: Ring> PackedDevice<R> {
+    /// Returns the position that `base` names, if a device can have released the queue there.
+    fn released_position(&self, base: u16) -> Result<Position, RecoveryError> {
+        let event = self.ring.load_u32(Area::Device, 0, Relaxed)?;
+        let marks = [PackedEvent::Enable, PackedEvent::Disable].map(|it| it.encode() | IN_USE);
+        if marks.contains(&event) {
+            return Err(RecoveryError::Untracked);
         }
-    }
-
-    fn load_u32(&self, area: Area, index: usize, order: Ordering) -> Result<u32, Fault> {
-        self.ring.load_u32(area, index, order)
-    }
-
-    fn load_u64(&self, area: Area, index: usize, order: Ordering) -> Result<u64, Fault> {
-        self.ring.load_u64(area, index, order)
-    }
-
-    fn load_descriptor(&self, index: u16) -> Result<RawDescriptor, Fault> {
-        self.ring.load_descriptor(index)
-    }
-
-    fn store_u16(&self, area: Area, at: usize, value: u16, order: Ordering) -> Result<(), Fault> {
-        if self.is_split() && area == Area::Device && at == USED_IDX {
-            return self.publish_split(value);
+        let position = self.decode_base(base)?;
+        if position.slot() >= self.size || !self.can_have_stopped_at(position)? {
+            let position = position.encode();
+            return Err(RecoveryError::PackedPosition { position });
         }
-        self.ring.store_u16(area, at, value, order)
+        Ok(position)
     }
 
-    fn store_u32(&self, area: Area, at: usize, value: u32, order: Ordering) -> Result<(), Fault> {
-        if !self.is_split() && area == Area::Device {
-            return self.suppress_packed_kicks(value);
+    /// Some front ends send 0 for a new ring, although its wrap counter is 1. The descriptors tell
+    /// that from the start of the second lap.
+    fn decode_base(&self, base: u16) -> Result<Position, Fault> {
+        let position = Position::decode(base);
+        if base != 0 {
+            return Ok(position);
         }
-        self.ring.store_u32(area, at, value, order)
-    }
-
-    fn store_u64(&self, area: Area, at: usize, value: u64, order: Ordering) -> Result<(), Fault> {
-        if !self.is_split() {
-            self.invalidate_packed_record()?;
+        let start = Position::START;
+        let has_first_request = self.descriptor_at(start)?.is_available(start.wrap());
+        if !has_first_request && self.can_have_stopped_at(position)? {
+            return Ok(position);
         }
-        self.ring.store_u64(area, at, value, order)
+        let can_be_new = self.can_have_stopped_at(start)?;
+        Ok(if can_be_new { start } else { position })
     }
 
-    fn store_u32_pair(&self, area: Area, at: usize, values: [u32; 2]) -> Result<(), Fault> {
-        let [id, length] = values;
-        let slot = u16::try_from(at.saturating_sub(used_id(0)) / 2);
-        // With `IN_ORDER` no chain overtakes another, but one element may stand for several.
-        let can_overtake = self.is_split() && !self.config.features.in_order;
-        match (slot, u16::try_from(id)) {
-            (Ok(slot), Ok(head)) if can_overtake && area == Area::Device => {
-                self.complete_split(slot, head, length)
-            }
-            _ => self.ring.store_u32_pair(area, at, values),
-        }
+    /// A device stops at an available descriptor, or where the driver's current lap ends.
+    fn can_have_stopped_at(&self, position: Position) -> Result<bool, Fault> {
+        // If the driver fills the ring meanwhile, the last load finds an available descriptor.
+        let before = position.rewound(1, self.size);
+        let is_end_of_lap = self.is_of_lap(before)? && !self.is_of_lap(position)?;
+        Ok(is_end_of_lap || self.descriptor_at(position)?.is_available(position.wrap()))
     }
 
-    fn fence(&self) -> Result<(), Fault> {
-        self.ring.fence()
+    /// Returns whether the driver has written the descriptor at `position` in that position's lap.
+    fn is_of_lap(&self, position: Position) -> Result<bool, Fault> {
+        Ok((self.descriptor_at(position)?.flags & AVAIL != 0) == position.wrap())
     }
 
-    fn read_table(&self, table: u64, into: &mut [RawDescriptor]) -> Result<(), Fault> {
-        self.ring.read_table(table, into)
-    }
-
-    fn write_table(&self, table: u64, from: &[RawDescriptor]) -> Result<(), Fault> {
-        self.ring.write_table(table, from)
+    /// Loads the length, id and flags of a descriptor.
+    fn descriptor_at(&self, position: Position) -> Result<PackedDescriptor, Fault> {
+        Ok(PackedDescriptor::decode([
+            0,
+            self.load(position.slot(), 1)?,
+        ]))
     }
 }

@@ -466,6 +466,11 @@ impl<R: Ring> SplitDevice<R> {
             .wrapping_sub(self.positions.published())
     }
 
+    /// Returns the used index as this device has last stored it.
+    pub(crate) fn published(&self) -> u16 {
+        self.positions.published()
+    }
+
     /// Returns `[next_avail, next_used]`.
     pub(crate) fn positions(&self) -> [u16; 2] {
         [self.positions.next_avail(), self.positions.next_used()]

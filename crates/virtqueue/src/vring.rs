@@ -59,7 +59,8 @@ const FOREIGN_KICK_PAUSE: Duration = Duration::from_millis(1);
 /// - When the front end disables, stops or resets it, the ring waits for the device's requests. A
 ///   device that holds some indefinitely returns them when [told to](Self::is_stopping).
 /// - When the front end disconnects, the ring cancels its requests and leaves them to a successor.
-/// - After a crash of the daemon, it yields the requests that the driver has not got back.
+/// - It returns requests in the order in which it has yielded them. After a crash of the daemon, a
+///   split ring therefore yields exactly those that the driver has not got back.
 /// - A new memory table takes effect at once, while requests in flight keep their mappings. The
 ///   backend [waits for those in removed memory](Self::drain_removed_memory).
 /// - A ring or a request outside the memory table waits up to two seconds for a new region.
@@ -447,17 +448,15 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     /// has returned its requests.
     fn queue_next_avail(&self) -> u16 {
         let mut life_cycle = self.0.life_cycle.lock();
-        if !life_cycle.is_ready {
-            life_cycle = self.0.drain_fully(life_cycle);
-            let base = life_cycle.next_avail();
-            life_cycle.set_base(base);
+        if life_cycle.is_ready {
+            return life_cycle.next_avail();
         }
-        life_cycle.next_avail()
+        self.0.drain_fully(life_cycle).stop()
     }
 
     fn set_queue_next_avail(&self, base: u16) {
         // A front end that reconnects to the same daemon has not stopped the ring.
-        self.0.life_cycle.lock().restart(base);
+        self.0.life_cycle.lock().set_base(base);
         self.0.settings.set_queue_next_avail(base);
     }
 

@@ -6,6 +6,7 @@ mod chains;
 mod common;
 mod conformance;
 mod dirty;
+mod guard_bytes;
 mod hostile;
 mod hotplug;
 mod iommu;

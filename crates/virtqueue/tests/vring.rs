@@ -356,11 +356,12 @@ fn reset_cancels_requests_until_the_ring_is_set_up_again() {
 fn suppressed_interrupts_are_not_sent() {
     let mut session = Session::start(EVENT_IDX);
     for _ in 0..100 {
-        session.request(0x8000).complete(0);
+        let request = session.request(0x8000);
         let _ = session.driver.disable_interrupts();
+        request.complete(0);
         assert_eq!(session.used_lengths(), [0]);
     }
-    // The first completion after a start always interrupts.
+    // Only the start interrupts, for the sake of a previous daemon.
     assert_eq!(session.call.read().unwrap(), 1);
 }
 
@@ -438,9 +439,8 @@ fn errors_are_signalled_and_end_with_a_restart() {
         drop(session.request(0x8000));
         assert!(matches!(session.vring.error(), Some(VringError::Queue(_))));
         assert_eq!(session.error.read().unwrap(), 1);
-        // The base is past a chain that the driver has not got back.
         let base = session.stop_ring();
-        assert_eq!(base, start + 1);
+        assert_eq!(base, start);
         session.start_ring(base);
         session.vring.pop().unwrap().complete(1);
         assert_eq!(session.used_lengths(), [1]);
@@ -448,26 +448,15 @@ fn errors_are_signalled_and_end_with_a_restart() {
 }
 
 #[test]
-fn packed_ring_that_has_lost_a_chain_among_completed_ones_is_refused() {
-    let mut session = Session::start(RING_PACKED);
-    let lost = session.request(0x8000);
-    session.request(0x8000).complete(1);
-    drop(lost);
-    assert_eq!(session.error.read().unwrap(), 1);
-    let base = session.stop_ring();
-    session.start_ring(base);
-    assert!(session.vring.pop().is_none());
-    assert_eq!(
-        session.vring.error(),
-        Some(RecoveryError::PackedInFlight.into())
-    );
-    assert_eq!(session.error.read().unwrap(), 1);
-
-    session.stop_ring();
-    session.driver = new_driver(&session.memory, RING_PACKED, 0x1000);
-    session.start_ring(0x8000);
-    session.request(0x8000).complete(2);
-    assert_eq!(session.used_lengths(), [2]);
+fn requests_return_in_the_order_of_the_ring() {
+    for features in [0, RING_PACKED] {
+        let mut session = Session::start(features);
+        let slow = session.request(0x8000);
+        session.request(0x8000).complete(2);
+        assert!(session.used_lengths().is_empty());
+        slow.complete(1);
+        assert_eq!(session.used_lengths(), [1, 2]);
+    }
 }
 
 #[test]

@@ -79,13 +79,13 @@ fn disconnection_cancels_the_requests_in_flight() {
         &socket,
     );
     let mut front_end = FrontEnd::connect(&socket);
-    // The last request fails at once, which shows that the daemon has started the others.
-    front_end.send(&[(READ, 0, 4096), (WRITE, 0, 4096), (GET_ID, 0, 20)]);
+    // The first request fails at once, and returns when the daemon has started the others.
+    front_end.send(&[(GET_ID, 0, 20), (READ, 0, 4096), (WRITE, 0, 4096)]);
     front_end.wait(1);
     front_end.connection = None;
     assert!(daemon.0.wait().unwrap().success());
     assert_eq!(fs::read(&image).unwrap(), [1; 4096]);
-    assert_eq!(front_end.statuses(2), [UNFINISHED; 2]);
+    assert_eq!(front_end.statuses(3)[1..], [UNFINISHED; 2]);
 }
 
 #[test]

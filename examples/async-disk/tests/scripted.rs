@@ -73,8 +73,8 @@ fn run(order: Order, seed: u64) {
         match event {
             Event::Kill | Event::Restart => {
                 match event {
-                    Event::Restart => vmm.disconnect(),
-                    // A packed ring survives a kill only while it has no requests in flight.
+                    Event::Restart if features & RING_PACKED == 0 => vmm.disconnect(),
+                    // A packed ring must be stopped before its daemon ends.
                     _ if features & RING_PACKED != 0 => {
                         vmm.pause();
                         vmm.kill_daemon();
@@ -120,23 +120,6 @@ fn kill_does_not_repeat_a_write_that_has_overtaken_another() {
         vmm.start_daemon();
         vmm.finish();
     }
-}
-
-#[test]
-fn idle_packed_ring_continues_after_a_kill_with_an_old_base() {
-    let mut vmm = Vmm::new(Order::Qemu, RING_PACKED, 0);
-    vmm.start_daemon();
-    for _ in 0..5 {
-        vmm.guest.add(0, true);
-        vmm.guest.publish();
-        vmm.guest.wait();
-    }
-    vmm.synchronize();
-    vmm.kill_daemon();
-    vmm.start_daemon();
-    vmm.guest.add(0, false);
-    vmm.guest.publish();
-    vmm.finish();
 }
 
 #[test]

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use rustix::io::{read, write};
 use vhost_user::RingSetup;
+use virtqueue::recovery::Tracking;
 use virtqueue::{Chain, DeviceQueue, HostRing, Notify, Pending, QueueState};
 
 use crate::frames::{HEADER, PACKET, packet};
@@ -370,7 +371,10 @@ fn resume(setup: &RingSetup, memory: &Arc<Memory>) -> Result<DeviceQueue<HostRin
     let make_ring = |config: &_| HostRing::new(config, Arc::clone(memory));
     let requested = queue_state(setup);
     let config = requested.activate()?;
-    let (queue, _) = DeviceQueue::recover(&config, make_ring(&config)?, requested.next_avail)?;
+    let base = requested.next_avail;
+    let (mut queue, _) =
+        DeviceQueue::recover(&config, make_ring(&config)?, base, Tracking::InOrder)?;
+    queue.release()?;
     let state = QueueState {
         signalled: None,
         ..queue.state()?

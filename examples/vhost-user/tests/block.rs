@@ -254,9 +254,9 @@ fn a_disk_is_read_and_written_with_few_notifications() {
         let batches = 14;
         assert_eq!(counts.reads + counts.writes, batches * DEPTH);
         assert_eq!((counts.refused, counts.malformed), (0, 0));
-        // At most one kick and one interrupt per request.
+        // A batch costs at most one kick and one interrupt, and the start interrupts too.
         assert!(
-            passed.kicks <= batches && passed.calls <= batches,
+            passed.kicks <= batches && passed.calls <= batches + 1,
             "{passed:?}"
         );
     }

@@ -11,7 +11,7 @@ use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend};
 use super::dirty_log::remove_placeholder;
 use super::missing_memory::MissingMemory;
 use super::{Map, Memory, VringBitmap, VringError, signal};
-use crate::recovery::{RecoverableRing, maps_same_bytes};
+use crate::recovery::{Tracking, maps_same_bytes};
 use crate::request_memory::mark_dirty;
 use crate::ring::Area;
 use crate::split::{AVAIL_IDX, USED_IDX};
@@ -21,7 +21,7 @@ use crate::{
     QueueState, RequestQueue, Ring, RingFeatures, Segment,
 };
 
-type Queue<B> = DeviceQueue<RecoverableRing<HostRing<Map<B>>>>;
+type Queue<B> = DeviceQueue<HostRing<Map<B>>>;
 
 /// The highest flags of a packed ring's event suppression structures (virtio 1.3, 2.8.10). They lie
 /// where a split ring has its two indexes.
@@ -140,13 +140,14 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.base = base;
     }
 
-    /// Takes the base of a front end that starts the ring, and perhaps has not stopped it.
-    pub(super) fn restart(&mut self, base: u16) {
-        // The ring could not be recovered, but the running queue still knows where it is.
-        let can_continue = self.is_exclusive() && self.error.is_none();
-        if !can_continue {
-            self.set_base(base);
-        }
+    /// Ends a drained ring, and returns the position at which it resumes.
+    pub(super) fn stop(&mut self) -> u16 {
+        let can_access = self.prepare_access(false);
+        let running = self.running.as_mut().filter(|_| can_access);
+        let released = running.and_then(|queue| queue.release().ok());
+        let base = released.unwrap_or_else(|| self.next_avail());
+        self.set_base(base);
+        base
     }
 
     pub(super) fn set_kick(&mut self, has_eventfd: bool) {
@@ -303,7 +304,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     /// whether there is time for removed memory to be added again.
     fn prepare_access(&mut self, can_wait: bool) -> bool {
         self.follow_memory_map();
-        if self.is_disconnected && !self.is_exclusive() {
+        if self.is_disconnected {
             self.leave_ring();
             return false;
         }
@@ -327,10 +328,6 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
-    fn is_exclusive(&self) -> bool {
-        self.running.as_ref().is_some_and(Queue::is_exclusive)
-    }
-
     /// Cancels the requests without writing to the ring, which yields them again at its next start.
     fn leave_ring(&mut self) {
         let count = self.requests.in_flight();
@@ -350,8 +347,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         let Some(queue) = &mut self.running else {
             return;
         };
-        let fault = queue.record_position().err().map(QueueError::from);
-        let error = published.err().or_else(|| queue.error()).or(fault);
+        let error = published.err().or_else(|| queue.error());
         if published.is_ok_and(Notify::is_due) {
             self.interrupt();
         }
@@ -380,7 +376,12 @@ impl<B: VringBitmap> LifeCycle<B> {
         if !self.has_features && self.appears_packed(&ring) {
             return Err(VringError::UnknownFeatures);
         }
-        Ok(DeviceQueue::recover(&config, ring, self.base)?)
+        Ok(DeviceQueue::recover(
+            &config,
+            ring,
+            self.base,
+            Tracking::InOrder,
+        )?)
     }
 
     /// The base of a split ring lies between its two indexes, which a packed ring does not have.
@@ -422,7 +423,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         let ring = self.ring(&config);
         self.ring_error = ring.as_ref().err().copied();
         if let (Ok(ring), Some(queue)) = (ring, &mut self.running) {
-            queue.move_ring(ring);
+            queue.set_ring(ring);
         }
         // The most recent stores may have marked only the bitmaps of the earlier map.
         self.mark_ring_dirty();

@@ -96,7 +96,7 @@ fn disabling_does_not_give_up_on_a_device_that_asks_whether_to_stop() {
 
 #[test]
 fn disconnected_daemon_leaves_the_ring_to_its_successor() {
-    for features in [0, RING_PACKED, RING_PACKED | IN_ORDER] {
+    for features in [0, IN_ORDER] {
         let mut session = Session::start(features);
         let request = session.request(0x8000);
         session.disconnect();
@@ -113,7 +113,7 @@ fn disconnected_daemon_leaves_the_ring_to_its_successor() {
 
 #[test]
 fn daemon_that_has_not_noticed_its_successor_publishes_nothing() {
-    for features in [0, RING_PACKED] {
+    for features in [0, EVENT_IDX] {
         let mut session = Session::start(features);
         let request = session.request(0x8000);
         let successor = session.successor(features);
@@ -128,16 +128,20 @@ fn daemon_that_has_not_noticed_its_successor_publishes_nothing() {
 }
 
 #[test]
-fn packed_ring_with_a_held_request_continues_after_a_reconnection() {
+fn packed_ring_that_was_not_stopped_is_refused_until_the_driver_resets_it() {
     let mut session = Session::start(RING_PACKED);
-    let held = session.request(0x8000);
     session.request(0x9000).complete(1);
     session.disconnect();
     session.reconnect(RING_PACKED, 0x8000);
-    session.request(0x9000).complete(2);
-    held.complete(3);
-    assert_eq!(session.used_lengths(), [1, 2, 3]);
-    assert_eq!(session.vring.error(), None);
+    assert!(session.vring.pop().is_none());
+    assert_eq!(session.vring.error(), Some(RecoveryError::Untracked.into()));
+    assert_eq!(session.error.read().unwrap(), 1);
+
+    session.stop_ring();
+    session.driver = new_driver(&session.memory, RING_PACKED, 0x1000);
+    session.start_ring(0x8000);
+    session.request(0x8000).complete(2);
+    assert_eq!(session.used_lengths(), [2]);
 }
 
 #[test]
@@ -150,5 +154,6 @@ fn split_ring_repeats_a_held_request_after_a_reconnection() {
     assert!(session.vring.is_stopping() && session.vring.pop().is_none());
     drop(held);
     session.vring.pop().unwrap().complete(2);
-    assert_eq!(session.used_lengths(), [1, 2]);
+    session.vring.pop().unwrap().complete(3);
+    assert_eq!(session.used_lengths(), [2, 3]);
 }

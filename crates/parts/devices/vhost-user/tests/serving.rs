@@ -158,10 +158,14 @@ impl Ring {
         }
     }
 
-    /// Waits for an interrupt, and returns the used length of the next chain.
+    /// Waits for interrupts, and returns the used length of the next chain.
     fn receive(&mut self) -> u32 {
-        rustix::io::read(&self.call, &mut [0; 8]).unwrap();
-        self.driver.take_used().unwrap().unwrap().written
+        loop {
+            if let Some(used) = self.driver.take_used().unwrap() {
+                return used.written;
+            }
+            rustix::io::read(&self.call, &mut [0; 8]).unwrap();
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{read, retry_on_intr};
-use virtqueue::recovery::maps_same_bytes;
+use virtqueue::recovery::{Tracking, maps_same_bytes};
 use virtqueue::serving::serve_queues;
 use virtqueue::{DeviceQueue, HostRing, Pending, Serve};
 use vm_memory::{
@@ -373,8 +373,9 @@ impl<V: Serve<B>, B> Served<V, B> {
         let requested = queue_state(setup);
         let config = requested.activate().map_err(invalid)?;
         let areas = HostRing::new(&config, memory).map_err(|error| invalid(error.into()))?;
-        let (queue, notify) = DeviceQueue::recover(&config, areas, requested.next_avail)
-            .map_err(|source| ConnectionError::Recovery { ring, source })?;
+        let (queue, notify) =
+            DeviceQueue::recover(&config, areas, requested.next_avail, Tracking::InOrder)
+                .map_err(|source| ConnectionError::Recovery { ring, source })?;
         self.tell_pause_from_reset(ring, &queue)?;
         self.negotiate()?;
         self.rings[ring].running = Some(Running { queue, kick });
@@ -416,7 +417,7 @@ impl<V: Serve<B>, B> Served<V, B> {
                     ring,
                     source: source.into(),
                 })?;
-                queue.move_ring(moved);
+                queue.set_ring(moved);
                 continue;
             }
             self.drain(ring)?;

@@ -1,6 +1,6 @@
 //! Pauses and resets, in the message orders of QEMU's `vhost_dev_stop` and `vhost_dev_start`.
 
-use super::withdrawal::{overtake, start};
+use super::withdrawal::{hold_second, start};
 use super::*;
 
 /// `ACKNOWLEDGE`, `DRIVER`, `DRIVER_OK` and `FEATURES_OK`.
@@ -46,7 +46,7 @@ fn pause_finishes_each_request_once_and_keeps_the_device() {
     for (qemu, features) in CASES {
         let (mut front_end, mut back_end, mut ring) = start(features);
         for round in 1..=9 {
-            let request = overtake(&back_end, &mut ring);
+            let request = hold_second(&back_end, &mut ring);
             back_end.stops.try_iter().for_each(drop);
             let device = thread::spawn(move || {
                 back_end.stops.recv().unwrap();
@@ -57,7 +57,6 @@ fn pause_finishes_each_request_once_and_keeps_the_device() {
             back_end = device.join().unwrap();
             assert_eq!(base % 8, 2 * round % 8);
             assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 1);
-            rustix::io::read(&ring.call, &mut [0; 8]).unwrap();
 
             front_end.restart(0, &mut ring, base);
             front_end.send(&Request::SetStatus(RUNNING));
@@ -99,7 +98,7 @@ fn device_is_reset_before_it_serves_a_driver_that_has_started_again() {
 fn device_is_reset_for_a_driver_that_uses_fewer_rings() {
     let (mut front_end, back_end, _unused) = start(0);
     let mut used = front_end.start(1);
-    overtake(&back_end, &mut used).complete(1);
+    hold_second(&back_end, &mut used).complete(1);
     front_end.stop_device(Qemu::V10, 2);
     let mut ring = front_end.start(0);
     ring.send(&[], &[segment(0x8000, 2)]);

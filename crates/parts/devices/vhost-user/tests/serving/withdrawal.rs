@@ -57,14 +57,13 @@ fn replace_back_end(
     (front_end, back_end)
 }
 
-/// Leaves a request of 1 byte in flight, after a later one has been completed.
-pub(super) fn overtake(back_end: &BackEnd, ring: &mut Ring) -> virtqueue::Request<Handle> {
-    ring.send(&[], &[segment(0x8000, 1)]);
+/// Leaves a request of 1 byte in flight, after an earlier one has been completed.
+pub(super) fn hold_second(back_end: &BackEnd, ring: &mut Ring) -> virtqueue::Request<Handle> {
     ring.send(&[], &[segment(0x8000, 2)]);
-    let slow = back_end.requests.recv().unwrap();
+    ring.send(&[], &[segment(0x8000, 1)]);
     back_end.requests.recv().unwrap().complete(2);
     assert_eq!(ring.receive(), 2);
-    slow
+    back_end.requests.recv().unwrap()
 }
 
 #[test]
@@ -72,7 +71,7 @@ fn successor_gets_only_the_unfinished_request_whatever_the_base() {
     // These are the used index, the available index, and the base of the first start.
     for base in [1, 2, 0] {
         let (old, back_end, mut ring) = start(0);
-        let _lost = overtake(&back_end, &mut ring);
+        let _lost = hold_second(&back_end, &mut ring);
         let (mut front_end, back_end) = replace_back_end(&old, &mut ring, 0, base);
         let request = back_end.requests.recv().unwrap();
         assert_eq!(request.writable_bytes(), 1);
@@ -84,25 +83,15 @@ fn successor_gets_only_the_unfinished_request_whatever_the_base() {
 }
 
 #[test]
-fn successor_finds_the_position_of_an_idle_packed_ring() {
-    let (old, back_end, mut ring) = start(RING_PACKED);
-    overtake(&back_end, &mut ring).complete(1);
-    assert_eq!(ring.receive(), 1);
-    let (_front_end, back_end) = replace_back_end(&old, &mut ring, RING_PACKED, 0x8000_8000);
-    ring.send(&[], &[segment(0x8000, 3)]);
-    assert_eq!(back_end.requests.recv().unwrap().writable_bytes(), 3);
-}
-
-#[test]
 fn successor_refuses_a_packed_ring_with_requests_in_flight() {
     let (old, back_end, mut ring) = start(RING_PACKED);
-    let _lost = overtake(&back_end, &mut ring);
+    let _lost = hold_second(&back_end, &mut ring);
     let (_front_end, back_end) = replace_back_end(&old, &mut ring, RING_PACKED, 0x8000_8000);
     let result = back_end.result.recv().unwrap();
     let Err(ConnectionError::Recovery { ring: 0, source }) = result else {
         panic!("{result:?}");
     };
-    assert_eq!(source, RecoveryError::PackedInFlight);
+    assert_eq!(source, RecoveryError::Untracked);
 }
 
 #[test]
@@ -119,7 +108,7 @@ fn disabling_waits_for_the_request_in_flight() {
 #[test]
 fn disconnected_session_leaves_its_request_to_the_successor() {
     let (old, old_back_end, mut ring) = start(0);
-    let request = overtake(&old_back_end, &mut ring);
+    let request = hold_second(&old_back_end, &mut ring);
     let (mut front_end, back_end) = connect(old.memory.clone(), old.file.try_clone().unwrap(), 0);
     drop(old);
     old_back_end.stops.recv().unwrap();
@@ -139,20 +128,9 @@ fn disconnected_session_leaves_its_request_to_the_successor() {
 }
 
 #[test]
-fn disconnected_session_finishes_a_packed_ring_that_no_successor_could_resume() {
-    let (front_end, back_end, mut ring) = start(RING_PACKED);
-    let request = overtake(&back_end, &mut ring);
-    drop(front_end);
-    back_end.stops.recv().unwrap();
-    request.complete(1);
-    back_end.result.recv().unwrap().unwrap();
-    assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 1);
-}
-
-#[test]
 fn session_that_has_not_noticed_its_successor_publishes_nothing() {
     let (old, old_back_end, mut ring) = start(0);
-    let request = overtake(&old_back_end, &mut ring);
+    let request = hold_second(&old_back_end, &mut ring);
     let (mut front_end, back_end) = replace_back_end(&old, &mut ring, 0, 1);
     back_end.requests.recv().unwrap().complete(1);
     assert_eq!(front_end.stop(0), 2);
@@ -188,7 +166,7 @@ fn removal_of_memory_waits_for_the_request_in_flight() {
 #[test]
 fn reset_of_the_owner_drains_and_disables_the_rings() {
     let (mut front_end, back_end, mut ring) = start(0);
-    let request = overtake(&back_end, &mut ring);
+    let request = hold_second(&back_end, &mut ring);
     let device = thread::spawn(move || {
         back_end.stops.recv().unwrap();
         request.complete(1);
@@ -250,7 +228,7 @@ fn errors_name_their_cause() {
 #[test]
 fn session_fails_only_after_its_last_request() {
     let (mut front_end, back_end, mut ring) = start(0);
-    let request = overtake(&back_end, &mut ring);
+    let request = hold_second(&back_end, &mut ring);
     let invalid = Request::SetVringSize { ring: 999, size: 8 };
     front_end.socket.send(&invalid.encode(false), &[]).unwrap();
     back_end.stops.recv().unwrap();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use virtqueue::serving::try_drain;
-use virtqueue::{Identity, Serve};
+use virtqueue::{Identity, QueueError, Serve};
 use vm_memory::GuestAddressSpace;
 
 use super::pause::Stopped;
@@ -167,7 +167,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         let Some(running) = &mut self.rings[ring].running else {
             return Ok(());
         };
-        if self.is_disconnected && !running.queue.is_exclusive() {
+        if self.is_disconnected {
             self.cancel(ring);
             return Ok(());
         }
@@ -185,9 +185,10 @@ impl<V: Serve<B>, B> Served<V, B> {
 
     /// Ends a drained ring. Returns its position and its eventfd if it was running.
     pub(super) fn take_ring(&mut self, ring: usize) -> Result<Option<(u32, OwnedFd)>> {
-        let Some(Running { queue, kick }) = self.rings[ring].running.take() else {
+        let Some(Running { mut queue, kick }) = self.rings[ring].running.take() else {
             return Ok(None);
         };
+        queue.release().map_err(QueueError::from)?;
         let stopped = self.rings[ring].stopped.insert(Stopped::new(&queue)?);
         Ok(Some((stopped.base, kick)))
     }

@@ -25,7 +25,7 @@ impl Stopped {
         Ok(Self {
             base: base(&state),
             config: state.config,
-            is_new: queue.ring().is_new().map_err(QueueError::from)?,
+            is_new: queue.is_unused().map_err(QueueError::from)?,
         })
     }
 }

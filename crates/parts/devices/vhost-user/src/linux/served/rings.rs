@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::{io, mem};
 
 use rustix::io::write;
-use virtqueue::recovery::RecoverableRing;
 use virtqueue::serving::{Queues, observe};
-use virtqueue::{DeviceQueue, HostRing, Identity, Notify, QueueError, Serve};
+use virtqueue::{DeviceQueue, HostRing, Identity, Notify, Serve};
 
 use super::pause::Stopped;
 use super::{ConnectionError, Memory, Notifications, Result, Served};
 
-pub(super) type Queue = DeviceQueue<RecoverableRing<HostRing<Arc<Memory>>>>;
+pub(super) type Queue = DeviceQueue<HostRing<Arc<Memory>>>;
 
 /// The state of one ring. Its eventfd for interrupts may arrive before or after it is started.
 #[derive(Debug, Default)]
@@ -47,11 +46,8 @@ impl Running {
 }
 
 impl Ring {
-    /// Records the position for the next back end, and interrupts the driver if `notify` says so.
+    /// Interrupts the driver if `notify` says so.
     pub(super) fn report(&mut self, notify: Notify, passed: &mut Notifications) -> Result<()> {
-        if let Some(running) = &mut self.running {
-            running.queue.record_position().map_err(QueueError::from)?;
-        }
         if notify.is_due() {
             self.interrupt(passed)?;
         }
