@@ -15,10 +15,12 @@ use std::time::{Duration, Instant};
 use benches::Call;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
 use virtio_queue::{Queue, QueueT};
-use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap, VolatileMemory, VolatileSlice};
+use virtqueue::vm_memory::{
+    Bytes, GuestAddress, GuestMemory, GuestMemoryMmap, VolatileMemory, VolatileSlice,
+};
 use virtqueue::{
-    Chain, Config, DeviceQueue, DriverQueue, GuestRing, HostRing, Layout, Ring, RingFeatures,
-    Segment,
+    Chain, Config, Device, DeviceQueue, DriverQueue, GuestRing, Handled, HostRing, Identity,
+    Layout, Request, Ring, RingFeatures, Runner, Segment, VirtioDevice,
 };
 
 criterion_group!(benches, chains);
@@ -165,27 +167,51 @@ impl<R: Ring> Contender for Ours<'_, R> {
     }
 }
 
-/// The same with the loop in the library.
-struct Served<'m>(Ours<'m, HostRing<&'m GuestMemoryMmap>>);
+/// The same as a [`Device`], with the loop in the library.
+struct Served<'m> {
+    ours: Ours<'m, HostRing<&'m GuestMemoryMmap>>,
+    runner: Runner<Counter>,
+}
+
+/// Counts the readable bytes of its requests.
+struct Counter(u64);
+
+impl VirtioDevice for Counter {
+    fn reset(&mut self) {}
+}
+
+impl Device for Counter {
+    fn identity(&self) -> Identity {
+        Identity {
+            device_type: 4,
+            class: [0; 3],
+            queues: 1,
+            queue_size: 256,
+            config_length: 0,
+        }
+    }
+
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        true
+    }
+
+    #[inline(always)]
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        black_box::<&Chain>(&request);
+        self.0 += request.readable_bytes();
+        request.complete(0)
+    }
+}
 
 impl Contender for Served<'_> {
     #[inline(always)]
     fn batch(&mut self, count: u16) -> u64 {
-        let Ours {
-            driver,
-            queue,
-            chain,
-        } = &mut self.0;
+        let Ours { driver, queue, .. } = &mut self.ours;
         driver.publish(count);
-        let mut bytes = 0;
-        let served = queue.serve(chain, u16::MAX, |chain| {
-            black_box(chain);
-            bytes += chain.readable_bytes();
-            0
-        });
-        served.unwrap();
-        let _ = black_box(queue.flush().unwrap());
-        bytes
+        self.runner.device.0 = 0;
+        let memory = *queue.ring().memory();
+        let _ = black_box(self.runner.serve(0, queue, memory, 0).unwrap());
+        self.runner.device.0
     }
 }
 
@@ -435,7 +461,10 @@ fn report(rounds: usize) {
     for work in works() {
         let memories = [(); 7].map(|()| memory());
         let mut hand = ByHand::new(&memories[0], work);
-        let mut served = Served(ours(&memories[6], work));
+        let mut served = Served {
+            ours: ours(&memories[6], work),
+            runner: Runner::new(Counter(0), ()),
+        };
         let mut ours = ours(&memories[1], work);
         let mut looked_up = looked_up(&memories[2], work);
         let mut peer = virtio_queue(&memories[3], work);

@@ -178,15 +178,6 @@ impl Chain {
         Ok(done)
     }
 
-    /// Panics if `written` exceeds the total length of the writable buffers.
-    #[inline(always)]
-    pub(crate) fn assert_fits(&self, written: u32) {
-        assert!(
-            written <= self.totals.writable_bytes(),
-            "a device writes at most what is writable"
-        );
-    }
-
     /// Resets the chain to a single buffer. This is faster than `clear` followed by `append`.
     #[inline(always)]
     pub(crate) fn set_first(

@@ -1,51 +1,41 @@
 //! The device side of a queue, for both layouts.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::chain::{Chain, ChainError};
 use crate::config::{ActiveConfig, Layout};
 use crate::notify::{Notify, NotifyCounters, Pending};
 use crate::packed_device::PackedDevice;
+use crate::recovery::Journal;
+use crate::serve::Serving;
 use crate::split_device::SplitDevice;
 use crate::{Fault, Ring};
 
 /// The device side of a virtqueue: pops available descriptor chains, and returns them as used.
 ///
-/// ```text
-/// pop, pop, ...   ->  complete, complete, ...  ->  flush  ->  interrupt if Notify::Send
-/// enable_kicks    ->  Pending::None: sleep until the driver kicks
-/// ```
-///
 /// The queue makes no per-chain allocations, and reads each ring entry and descriptor only once. A
 /// protocol violation by the driver marks the queue as broken, and later calls return the same
 /// error. To recover, reset the device and create a new queue.
 ///
-/// This is the layer below [`QueueServer`](crate::QueueServer) and [`Request`](crate::Request). A
-/// device uses it directly only if neither fits, as when one packet spans several chains.
+/// This is the layer below [`Device`](crate::Device), for transports and for VMMs with their own
+/// loop. After each kick, pop until `None`, complete each chain, and flush:
 ///
 /// ```
-/// use virtqueue::{Chain, Pending, testing};
+/// use virtqueue::{Chain, features, testing};
 ///
 /// let memory = testing::memory(0x1_0000);
-/// let (mut driver, mut queue) = testing::driver_and_device(&memory, 0, 8, 0x1000);
+/// let (mut driver, mut queue) =
+///     testing::driver_and_device(&memory, features::EVENT_IDX, 8, 0x1000);
 /// driver.add(&[], &[testing::segment(0x8000, 4)])?;
 /// assert!(driver.publish()?.is_due());
 ///
 /// // The device's handler for a kick:
 /// let mut chain = Chain::new(queue.config());
-/// loop {
-///     queue.disable_kicks()?;
-///     while let Some(head) = queue.pop(&mut chain)? {
-///         let written = chain.write(&memory, 0, b"pong")?;
-///         queue.complete(head, written as u32)?;
-///     }
-///     if queue.flush()?.is_due() { /* interrupt the guest */ }
-///     // A chain may have arrived while kicks were disabled.
-///     if queue.enable_kicks()? == Pending::None {
-///         break;
-///     }
+/// while let Some(head) = queue.pop(&mut chain)? {
+///     let written = chain.write(&memory, 0, b"pong")?;
+///     queue.complete(head, written as u32)?;
 /// }
+/// if queue.flush()?.is_due() { /* interrupt the guest */ }
 /// assert_eq!(driver.take_used()?.map(|used| used.written), Some(4));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -59,8 +49,15 @@ pub struct DeviceQueue<R> {
     pub(crate) is_abandoned: bool,
     /// Whether requests must return in the order of the available ring.
     pub(crate) is_ordered: bool,
-    /// Tells this queue from one that replaces it.
-    pub(crate) serial: u64,
+    /// Whether the transport runs rounds continuously, so that they enable no kicks.
+    pub(crate) is_polled: bool,
+    /// Whether the last round may have left requests for which the driver will not kick.
+    pub(crate) is_left_behind: bool,
+    /// The count of popped chains when kicks were last enabled, if this queue has done that.
+    kicks_enabled_at: Option<u64>,
+    /// This is `None` before the first round, and during each.
+    pub(crate) serving: Option<Box<Serving>>,
+    pub(crate) journal: Option<Box<Journal>>,
 }
 
 #[derive(Debug)]
@@ -79,6 +76,8 @@ pub struct Head {
     pub(crate) position: u16,
     pub(crate) slots: u16,
     pub(crate) writable: u32,
+    /// The chain's entry in the queue's journal, if it has one.
+    pub(crate) entry: u16,
 }
 
 /// A protocol violation by the driver. The error is sticky: the queue keeps returning it.
@@ -102,7 +101,7 @@ pub enum QueueError {
         head: u16,
     },
     /// A head or buffer id was made available again before it was used, or the device dropped its
-    /// [`Request`](crate::Request).
+    /// [`KeptRequest`](crate::KeptRequest).
     #[error(
         "head {head} was not returned: the device dropped its request or gave it too large a \
          length, or the driver made it available twice"
@@ -179,6 +178,7 @@ impl Head {
             id,
             position,
             slots,
+            entry: id,
             // Cannot saturate: chains of 4 GiB or more are rejected.
             writable: u32::try_from(writable).unwrap_or(u32::MAX),
         }
@@ -197,7 +197,6 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// `ring` must have been created from the same `config`.
     pub fn new(config: &ActiveConfig, ring: R) -> Self {
-        static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
         let side = match config.config().layout {
             Layout::Split => DeviceSide::Split(SplitDevice::new(config, ring)),
             Layout::Packed => DeviceSide::Packed(PackedDevice::new(config, ring)),
@@ -209,7 +208,11 @@ impl<R: Ring> DeviceQueue<R> {
             has_pending: false,
             is_abandoned: false,
             is_ordered: config.config().features.in_order,
-            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
+            is_polled: false,
+            is_left_behind: false,
+            kicks_enabled_at: None,
+            serving: None,
+            journal: None,
         }
     }
 
@@ -246,13 +249,35 @@ impl<R: Ring> DeviceQueue<R> {
         }
     }
 
-    /// Pops the next chain into `chain`; returns `None` if there is none.
+    /// Tells the queue that its transport runs rounds continuously, so that they enable no kicks.
+    pub fn set_polled(&mut self) {
+        self.is_polled = true;
+    }
+
+    /// Pops the next chain into `chain`. After `None`, the driver kicks for the next chain, unless
+    /// kicks are [disabled](Self::disable_kicks).
     ///
     /// # Errors
     ///
     /// Fails if this call or an earlier call found a protocol violation by the driver.
     #[inline(always)]
     pub fn pop(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
+        loop {
+            if let Some(head) = self.take(chain)? {
+                return Ok(Some(head));
+            }
+            // With `VIRTIO_F_EVENT_IDX`, a request for a kick holds for one position only.
+            let has_moved = self.kicks_enabled_at != Some(self.counters().chains);
+            let is_stale = self.config.config().features.event_idx && has_moved;
+            if !is_stale || !self.kicks_enabled() || self.enable_kicks()? == Pending::None {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Like [`pop`](Self::pop), but leaves kicks to the caller.
+    #[inline(always)]
+    pub(crate) fn take(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
         if let Some(error) = self.broken {
             return Err(error);
         }
@@ -261,6 +286,10 @@ impl<R: Ring> DeviceQueue<R> {
             DeviceSide::Packed(side) => side.pop(chain),
         };
         match popped {
+            Ok(Some(mut head)) if self.journal.is_some() => {
+                head.entry = self.record_pop(head.id, head.position, head.slots)?;
+                Ok(Some(head))
+            }
             Ok(head) => Ok(head),
             Err(error) => Err(self.fail(error)),
         }
@@ -288,6 +317,9 @@ impl<R: Ring> DeviceQueue<R> {
             let writable = head.writable;
             return Err(UsedError::TooLong { written, writable });
         }
+        if let Some(journal) = &mut self.journal {
+            journal.note_completion(head.entry);
+        }
         match &mut self.side {
             DeviceSide::Split(side) => side.complete(&head, written),
             DeviceSide::Packed(side) => side.complete(&head, written),
@@ -306,41 +338,8 @@ impl<R: Ring> DeviceQueue<R> {
             DeviceSide::Split(side) => side.put_back(&head),
             DeviceSide::Packed(side) => side.put_back(&head),
         }
-    }
-
-    /// Processes up to `limit` available chains and returns how many were processed. Each chain is
-    /// passed to `device`, which returns the number of bytes it wrote, and is then completed. This
-    /// is faster than calling `pop` and `complete` in a loop.
-    ///
-    /// Use this for devices that handle one chain at a time. Chains that arrive during the call are
-    /// detected by [`enable_kicks`](Self::enable_kicks) or by the next call.
-    ///
-    /// # Errors
-    ///
-    /// Fails if this call or an earlier call found a protocol violation by the driver. Chains
-    /// processed before the violation remain completed.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `device` returns more than the chain's writable length. With `VIRTIO_F_IN_ORDER`,
-    /// also panics if previously popped chains are still in flight.
-    #[inline(always)]
-    pub fn serve(
-        &mut self,
-        chain: &mut Chain,
-        limit: u16,
-        device: impl FnMut(&Chain) -> u32,
-    ) -> Result<u16, QueueError> {
-        if let Some(error) = self.broken {
-            return Err(error);
-        }
-        let served = match &mut self.side {
-            DeviceSide::Split(side) => side.serve(chain, limit, device),
-            DeviceSide::Packed(side) => side.serve(chain, limit, device),
-        };
-        match served {
-            Ok(served) => Ok(served),
-            Err(error) => Err(self.fail(error)),
+        if let Some(journal) = &mut self.journal {
+            journal.erase(head.entry);
         }
     }
 
@@ -351,6 +350,12 @@ impl<R: Ring> DeviceQueue<R> {
     /// Fails if the ring is inaccessible.
     #[inline(always)]
     pub fn flush(&mut self) -> Result<Notify, Fault> {
+        if self.journal.is_some() {
+            return match self.flush_without_interrupt()? {
+                true => self.needs_interrupt(),
+                false => Ok(Notify::Idle),
+            };
+        }
         match &mut self.side {
             DeviceSide::Split(side) => side.flush(),
             DeviceSide::Packed(side) => side.flush(),
@@ -367,10 +372,18 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// Fails if the ring is inaccessible.
     pub fn flush_without_interrupt(&mut self) -> Result<bool, Fault> {
-        match &mut self.side {
+        let used = self.state_with_chains_in_flight().next_used;
+        if let Some(journal) = &mut self.journal {
+            journal.prepare(used);
+        }
+        let has_published = match &mut self.side {
             DeviceSide::Split(side) => side.publish(),
             DeviceSide::Packed(side) => side.publish(),
+        }?;
+        if let Some(journal) = &mut self.journal {
+            journal.commit(used);
         }
+        Ok(has_published)
     }
 
     /// Returns whether the driver needs an interrupt for the chains published by
@@ -392,6 +405,7 @@ impl<R: Ring> DeviceQueue<R> {
     /// # Errors
     ///
     /// Fails if the ring is inaccessible.
+    #[inline(always)]
     pub fn disable_kicks(&mut self) -> Result<(), Fault> {
         self.counters_mut().kicks_disabled += 1;
         match &mut self.side {
@@ -410,12 +424,42 @@ impl<R: Ring> DeviceQueue<R> {
         if let Some(error) = self.broken {
             return Err(error);
         }
-        let pending = match &mut self.side {
-            DeviceSide::Split(side) => side.enable_kicks(),
-            DeviceSide::Packed(side) => side.enable_kicks(),
-        };
-        self.has_pending = pending == Ok(Pending::More);
+        let fenced = self.request_kicks().and_then(|()| self.ring().fence());
+        let pending = fenced
+            .map_err(QueueError::from)
+            .and_then(|()| self.pending());
         pending.map_err(|error| self.fail(error))
+    }
+
+    /// The first half of [`enable_kicks`](Self::enable_kicks). A fence and
+    /// [`pending`](Self::pending) must follow. The driver adds a chain and then checks whether to
+    /// kick, so the fence ensures that either it sees our request or we see its chain.
+    #[inline(always)]
+    pub(crate) fn request_kicks(&mut self) -> Result<(), Fault> {
+        self.kicks_enabled_at = Some(self.counters().chains);
+        match &mut self.side {
+            DeviceSide::Split(side) => side.request_kicks(),
+            DeviceSide::Packed(side) => side.request_kicks(),
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn pending(&mut self) -> Result<Pending, QueueError> {
+        let pending = match &self.side {
+            DeviceSide::Split(side) => side.pending(),
+            DeviceSide::Packed(side) => side.pending(),
+        };
+        self.has_pending = matches!(pending, Ok(Pending::More));
+        pending
+    }
+
+    /// Returns the position of the oldest chain in flight, if chains are completed in order.
+    #[inline(always)]
+    pub(crate) fn used_position(&self) -> u16 {
+        match &self.side {
+            DeviceSide::Split(side) => side.positions()[1],
+            DeviceSide::Packed(side) => side.next_used.slot(),
+        }
     }
 
     /// Counts a received kick.
@@ -443,7 +487,7 @@ impl<R: Ring> DeviceQueue<R> {
 
     /// Returns the number of chains (split queue) or descriptors (packed queue) that have been
     /// popped but not yet returned to the driver. This includes unflushed completions. It
-    /// becomes 0 when an [`AsyncServer`](crate::AsyncServer) has drained a failed queue.
+    /// becomes 0 when a [`Runner`](crate::Runner) has drained a failed queue.
     #[must_use]
     pub fn outstanding(&self) -> u16 {
         match &self.side {
@@ -468,8 +512,12 @@ impl<R: Ring> DeviceQueue<R> {
         }
     }
 
+    /// Stops the queue, and returns its first error.
     #[cold]
     pub(crate) fn fail(&mut self, error: QueueError) -> QueueError {
+        if let Some(first) = self.broken {
+            return first;
+        }
         log::debug!("the queue is stopped until a reset: {error:?}");
         self.counters_mut().errors += 1;
         self.broken = Some(error);

@@ -20,7 +20,7 @@ pub struct IoVec {
 ///
 /// [`ChainReader::map`](crate::ChainReader::map) and [`ChainWriter::map`](crate::ChainWriter::map)
 /// append to the list. The list borrows the memory, and cannot be sent to another thread. For I/O
-/// that outlives a call, use [`Request::map_writable`](crate::Request::map_writable).
+/// that outlives a call, use a [`KeptRequest`](crate::KeptRequest::map_writable).
 ///
 /// Dropping the list or calling [`clear`](Self::clear) marks the writable buffers as dirty. Do this
 /// only after the I/O has finished, or a live migration could copy a page before it is written. The

@@ -2,8 +2,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::missing_errors_doc)]
 
-mod async_server;
-pub mod batch;
 mod chain;
 mod chain_io;
 mod config;
@@ -11,12 +9,11 @@ mod descriptor;
 mod device;
 pub mod driver;
 pub mod features;
+mod flight;
 mod guest_ring;
 mod host_ring;
-mod in_flight;
-#[cfg(feature = "virtio-queue")]
-mod interop;
 pub mod iovec;
+mod kept;
 mod negotiated;
 pub mod notify;
 mod packed_device;
@@ -27,7 +24,9 @@ pub mod recovery;
 mod request;
 mod request_memory;
 pub mod ring;
-mod server;
+mod round;
+mod runner;
+mod serve;
 pub mod serving;
 mod split;
 mod split_device;
@@ -39,7 +38,6 @@ mod virtio_device;
 #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
 pub mod vring;
 
-pub use async_server::{AsyncServer, ServeAsync};
 pub use chain::{Chain, ChainError, Segment};
 pub use chain_io::{ChainReader, ChainWriter};
 pub use config::{ActiveConfig, Config, ConfigError, Layout, RingFeatures};
@@ -48,30 +46,30 @@ pub use device::{DeviceCounters, DeviceQueue, Head, QueueError, UsedError};
 pub use driver::DriverQueue;
 pub use guest_ring::GuestRing;
 pub use host_ring::HostRing;
+pub use kept::KeptRequest;
 #[doc(inline)]
 pub use notify::{Notify, Pending};
-pub use request::{Request, RequestQueue};
+pub use request::{Handled, Request, Room};
 pub use request_memory::RequestMemory;
 #[doc(inline)]
 pub use ring::{Fault, Ring};
-pub use server::QueueServer;
+pub use round::Round;
+pub use runner::Runner;
 #[doc(inline)]
 pub use state::QueueState;
-pub use virtio_device::{Identity, Serve, VirtioDevice};
+pub use virtio_device::{Device, Identity, VirtioDevice};
 pub use vm_memory;
 
 /// What only softmetal's own crates need. It carries no promise, and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::round::Timing;
+
     /// The layouts and flags of descriptors.
     pub mod descriptor {
         pub use crate::descriptor::*;
     }
 }
-
-#[cfg(doctest)]
-#[doc = include_str!("../doc/guide.md")]
-struct Guide;
 
 #[cfg(doctest)]
 #[doc = include_str!("../doc/reference.md")]

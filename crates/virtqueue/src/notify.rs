@@ -50,6 +50,15 @@ impl Notify {
     pub fn is_due(self) -> bool {
         self == Self::Send
     }
+
+    /// Combines the decisions about two publications.
+    #[inline(always)]
+    pub(crate) fn or(self, later: Self) -> Self {
+        match self.is_due() || later == Self::Idle {
+            true => self,
+            false => later,
+        }
+    }
 }
 
 impl NotifyCounters {

@@ -222,27 +222,28 @@ impl<R: Ring> PackedDevice<R> {
         self.counters.chains -= 1;
     }
 
-    /// Pops, processes and completes up to `limit` chains. Returns the number of chains processed.
-    #[inline]
-    pub(crate) fn serve(
+    /// Takes a chain of `descriptors`, which a previous device has popped, as if it were the next.
+    pub(crate) fn adopt(
         &mut self,
+        descriptors: &[PackedDescriptor],
         chain: &mut Chain,
-        limit: u16,
-        mut device: impl FnMut(&Chain) -> u32,
-    ) -> Result<u16, QueueError> {
-        for served in 0..limit {
-            let Some(head) = self.pop(chain)? else {
-                return Ok(served);
-            };
-            let written = device(chain);
-            chain.assert_fits(written);
-            match self.complete(&head, written) {
-                Ok(()) => {}
-                Err(UsedError::Ring(fault)) => return Err(fault.into()),
-                Err(UsedError::TooLong { .. }) => unreachable!("it fits"),
+    ) -> Result<Head, QueueError> {
+        let at = self.next_avail;
+        let head = at.slot();
+        chain.clear();
+        let walked = match descriptors {
+            [only] if only.flags & INDIRECT != 0 => self.walk_indirect(*only, chain),
+            _ => {
+                let mut buffers = chain.append(descriptors.len());
+                let mut rest = descriptors.iter();
+                rest.try_for_each(|it| buffers.push(it.address, it.length, it.flags & WRITE != 0))
             }
-        }
-        Ok(limit)
+        };
+        walked.map_err(|source| QueueError::Chain { head, source })?;
+        let id = descriptors.last().map_or(0, |last| last.id);
+        let slots = u16::try_from(descriptors.len()).unwrap_or(u16::MAX);
+        self.mark_in_flight(at, id, slots)?;
+        Ok(Head::new(id, head, slots, chain.writable_bytes()))
     }
 
     /// Merges in-order completions into one used descriptor that carries the last buffer's id
@@ -375,16 +376,16 @@ impl<R: Ring> PackedDevice<R> {
         self.write_event_suppression(PackedEvent::Disable)
     }
 
-    pub(crate) fn enable_kicks(&mut self) -> Result<Pending, QueueError> {
+    pub(crate) fn request_kicks(&mut self) -> Result<(), Fault> {
         self.kicks_enabled = true;
         self.write_event_suppression(if self.features.event_idx && !self.is_in_use {
             PackedEvent::Descriptor(self.next_avail)
         } else {
             PackedEvent::Enable
-        })?;
-        // The driver makes descriptors available and then checks whether to kick. The fence ensures
-        // that either it sees our request for a kick or we see its descriptors.
-        self.ring.fence()?;
+        })
+    }
+
+    pub(crate) fn pending(&self) -> Result<Pending, QueueError> {
         let at = self.next_avail;
         let next = PackedDescriptor::decode([0, self.load(at.slot(), 1)?]);
         if next.is_available(at.wrap()) {

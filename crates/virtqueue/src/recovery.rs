@@ -6,6 +6,7 @@
 //!
 //! This module is a layer for transports. `Vring` and the `vhost-user` crate already use it.
 
+mod inflight;
 #[cfg(unix)]
 mod memory_map;
 
@@ -19,12 +20,17 @@ use crate::ring::Area;
 use crate::split::{AVAIL_IDX, USED_IDX, used_id, used_length};
 use crate::split_device::SplitDevice;
 use crate::{ActiveConfig, DeviceQueue, Fault, Notify, Ring};
+pub(crate) use inflight::Journal;
+pub use inflight::{InflightMemory, inflight_bytes};
 #[cfg(unix)]
 pub use memory_map::maps_same_bytes;
 
 /// How the next device can tell which chains the driver has not got back.
 #[derive(Debug)]
 pub enum Tracking {
+    /// The chains in flight are recorded in this part of the protocol's inflight region. They return
+    /// in any order, and a queue of either format resumes after a crash at any moment.
+    Inflight(Box<dyn InflightMemory>),
     /// Chains return in the order of the available ring, so a slow one delays later ones. A split
     /// queue then resumes at its used index. A packed queue has none, and is refused after a crash.
     InOrder,
@@ -46,6 +52,9 @@ pub enum RecoveryError {
          requests it has returned: reset the device"
     )]
     Untracked,
+    /// The inflight region is too small, or contradicts the ring.
+    #[error("the inflight region does not fit the ring: reset the device")]
+    Inflight,
     /// The descriptors of a packed queue show that the device cannot have stopped at this position.
     #[error(
         "the packed ring is not at position {position:#x}, and its real position is unknown: reset \
@@ -68,8 +77,8 @@ pub enum RecoveryError {
 
 impl<R: Ring> DeviceQueue<R> {
     /// Starts a new queue, or resumes one that has been stopped or whose device has crashed. The
-    /// device first gets the chains that the driver has not got back, even if the previous device
-    /// has executed them. Serve the queue once before waiting for a kick.
+    /// next round offers the chains that the driver has not got back, even if the previous device
+    /// has executed them. Run that round without waiting for a kick.
     ///
     /// `base` is the position that the front end has sent, which counts only for a packed queue.
     /// The second result tells whether to interrupt the driver, because the previous device may
@@ -85,24 +94,37 @@ impl<R: Ring> DeviceQueue<R> {
         tracking: Tracking,
     ) -> Result<(Self, Notify), RecoveryError> {
         let mut queue = Self::new(config, ring);
-        let is_unused = queue.is_unused()?;
-        match &mut queue.side {
-            DeviceSide::Split(side) => side.resume(side.used_index()?, None),
-            DeviceSide::Packed(side) => side.resume(side.released_position(base)?, false),
-        }
         match tracking {
-            Tracking::InOrder => queue.is_ordered = true,
+            Tracking::Inflight(memory) => queue.open_journal(memory, base)?,
+            Tracking::InOrder => {
+                queue.resume_released(base)?;
+                queue.is_ordered = true;
+            }
             Tracking::Untracked { was_released } => {
-                if !was_released && !is_unused && queue.may_have_overtaken_chains()? {
+                queue.resume_released(base)?;
+                if !was_released && !queue.is_unused()? && queue.may_have_overtaken_chains()? {
                     return Err(RecoveryError::Untracked);
                 }
             }
         }
-        if let DeviceSide::Packed(side) = &mut queue.side {
+        if let DeviceSide::Packed(side) = &mut queue.side
+            && queue.journal.is_none()
+        {
             side.set_in_use(true)?;
         }
+        // The previous device may have left kicks disabled.
+        queue.request_kicks()?;
         let notify = queue.needs_interrupt()?;
         Ok((queue, notify))
+    }
+
+    /// Moves to the position of a queue that has no chains in flight, or returns them in order.
+    fn resume_released(&mut self, base: u16) -> Result<(), RecoveryError> {
+        match &mut self.side {
+            DeviceSide::Split(side) => side.resume(side.used_index()?, None),
+            DeviceSide::Packed(side) => side.resume(side.released_position(base)?, false),
+        }
+        Ok(())
     }
 
     /// Ends the use of a drained queue. Returns the position at which the next device starts.
@@ -116,6 +138,11 @@ impl<R: Ring> DeviceQueue<R> {
         let is_intact = self.is_ordered || state.next_avail == state.next_used;
         if is_intact && let DeviceSide::Packed(side) = &mut self.side {
             side.set_in_use(false)?;
+        }
+        if state.next_avail == state.next_used
+            && let Some(journal) = self.journal.take()
+        {
+            journal.close();
         }
         Ok(state.next_used)
     }

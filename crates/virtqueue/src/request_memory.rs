@@ -8,7 +8,7 @@ use vm_memory::{GuestMemory, GuestMemoryBackend, GuestMemoryRegion};
 
 use crate::Segment;
 
-/// Guest memory in which each [`Request`](crate::Request) pins its buffers.
+/// Guest memory in which each [`KeptRequest`](crate::KeptRequest) pins its buffers.
 ///
 /// It is implemented for `Arc<M>` and, with the `hotplug` feature, for `GuestMemoryAtomic<M>`,
 /// where `M` is guest-physical memory. Behind an IOMMU, use `DmaMemory` from the `vtd` crate.

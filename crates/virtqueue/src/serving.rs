@@ -14,10 +14,10 @@ pub trait Queues {
     /// Returns the number of queues.
     fn count(&self) -> u16;
 
-    /// Returns the result of [`Serve::wants`](crate::Serve::wants).
+    /// Returns the result of [`Runner::wants`](crate::Runner::wants).
     fn wants(&self) -> u64;
 
-    /// Returns the result of [`Serve::next_deadline`](crate::Serve::next_deadline).
+    /// Returns the result of [`Device::next_deadline`](crate::Device::next_deadline).
     fn next_deadline(&self) -> Option<u64>;
 
     /// Serves queue `index` within [`observe`], and reports the result to the driver. Returns
@@ -74,7 +74,7 @@ pub fn observe<R: Ring>(
 /// Does one step of a drain, and returns whether the device has stopped accessing memory. If not,
 /// the transport calls this again after the device's next wake-up.
 ///
-/// `drain` calls [`Serve::drain`](crate::Serve::drain) for the queues in question, and `resetting`
+/// `drain` calls [`Runner::drain`](crate::Runner::drain) for the queues in question, and `resetting`
 /// returns their bits of [`resetting_queues`](crate::VirtioDevice::resetting_queues).
 pub fn try_drain<T>(
     transport: &mut T,

@@ -217,99 +217,14 @@ impl<R: Ring> SplitDevice<R> {
         self.counters.chains -= 1;
     }
 
-    /// Pops, processes and completes up to `limit` chains. Returns the number of chains processed.
-    #[inline]
-    pub(crate) fn serve(
-        &mut self,
-        chain: &mut Chain,
-        limit: u16,
-        mut device: impl FnMut(&Chain) -> u32,
-    ) -> Result<u16, QueueError> {
-        let count = self.reload_avail_idx()?.min(limit);
-        // The fast path does not check for duplicate heads or merge in-order completions. Use it
-        // only if no chains are in flight and `VIRTIO_F_IN_ORDER` is off.
-        let positions = self.positions;
-        let can_use_fast_path =
-            positions.next_avail() == positions.next_used() && !self.features.in_order;
-        let (served, result) = if can_use_fast_path {
-            self.serve_fast(chain, count, &mut device)
-        } else {
-            self.serve_one_by_one(chain, count, &mut device)
-        };
-        self.counters.chains += u64::from(served);
-        result.map(|()| served)
-    }
-
-    /// The fast path of `serve`, for a queue without chains in flight: `next_avail` and `next_used`
-    /// advance together.
-    #[inline]
-    fn serve_fast(
-        &mut self,
-        chain: &mut Chain,
-        count: u16,
-        device: &mut impl FnMut(&Chain) -> u32,
-    ) -> (u16, Result<(), QueueError>) {
-        let from = self.positions.next_avail();
-        let mut served = 0;
-        let mut result = Ok(());
-        while served < count {
-            let position = from.wrapping_add(served);
-            result = self.serve_at(position, chain, device);
-            if result.is_err() {
-                break;
-            }
-            served += 1;
-        }
-        let to = from.wrapping_add(served);
-        let published = self.positions.published();
-        // This also resets the cached `avail.idx`, so the next pop reloads it.
-        self.positions = Positions::all(to).with_published(published);
-        (served, result)
-    }
-
-    #[inline(always)]
-    fn serve_at(
-        &self,
-        position: u16,
-        chain: &mut Chain,
-        device: &mut impl FnMut(&Chain) -> u32,
-    ) -> Result<(), QueueError> {
-        let slot = avail_slot(position & self.mask);
-        let head = self.ring.load_u16(Area::Driver, slot, Relaxed)?;
-        if head >= self.size {
-            return Err(QueueError::HeadOutOfRange { head });
-        }
-        self.walk(head, chain)
-            .map_err(|source| QueueError::Chain { head, source })?;
-        let written = device(chain);
-        chain.assert_fits(written);
-        Ok(self.write_element(position, head, written)?)
-    }
-
-    fn serve_one_by_one(
-        &mut self,
-        chain: &mut Chain,
-        count: u16,
-        device: &mut impl FnMut(&Chain) -> u32,
-    ) -> (u16, Result<(), QueueError>) {
-        for served in 0..count {
-            match self.pop(chain) {
-                Ok(Some(head)) => {
-                    // Undo the increment by `pop`, because `serve` counts the chains itself.
-                    self.counters.chains -= 1;
-                    let written = device(chain);
-                    chain.assert_fits(written);
-                    match self.complete(&head, written) {
-                        Ok(()) => {}
-                        Err(UsedError::Ring(fault)) => return (served, Err(fault.into())),
-                        Err(UsedError::TooLong { .. }) => unreachable!("it fits"),
-                    }
-                }
-                Ok(None) => return (served, Ok(())),
-                Err(error) => return (served, Err(error)),
-            }
-        }
-        (count, Ok(()))
+    /// Takes the chain at `head`, which a previous device has popped, as if it were the next one.
+    pub(crate) fn adopt(&mut self, head: u16, chain: &mut Chain) -> Result<Head, ChainError> {
+        self.walk(head, chain)?;
+        self.in_flight[usize::from(head)] = true;
+        let position = self.positions.next_avail();
+        let next = position.wrapping_add(1);
+        self.positions = (self.positions.with_next_avail(next)).with_cached_avail_idx(next);
+        Ok(Head::new(head, position, 1, chain.writable_bytes()))
     }
 
     /// Merges in-order completions into one used element that carries the last buffer's id (virtio
@@ -426,6 +341,7 @@ impl<R: Ring> SplitDevice<R> {
         }
     }
 
+    #[inline(always)]
     pub(crate) fn disable_kicks(&mut self) -> Result<(), Fault> {
         self.kicks_enabled = false;
         // With `VIRTIO_F_EVENT_IDX` the flags must stay 0 (virtio 1.3, 2.7.10). Leaving
@@ -437,7 +353,8 @@ impl<R: Ring> SplitDevice<R> {
             .store_u16(Area::Device, USED_FLAGS, NO_NOTIFY, Relaxed)
     }
 
-    pub(crate) fn enable_kicks(&mut self) -> Result<Pending, QueueError> {
+    #[inline(always)]
+    pub(crate) fn request_kicks(&mut self) -> Result<(), Fault> {
         self.kicks_enabled = true;
         if self.features.event_idx {
             let event_offset = avail_event(self.size);
@@ -450,9 +367,11 @@ impl<R: Ring> SplitDevice<R> {
         } else {
             self.ring.store_u16(Area::Device, USED_FLAGS, 0, Relaxed)?;
         }
-        // The driver writes `avail.idx` and then checks whether to kick. The fence ensures that
-        // either it sees our request for a kick or we see the new index.
-        self.ring.fence()?;
+        Ok(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn pending(&self) -> Result<Pending, QueueError> {
         match self.reload_avail_idx()? {
             0 => Ok(Pending::None),
             _ => Ok(Pending::More),

@@ -126,7 +126,7 @@ impl QueueState {
     /// simulate a kick from the driver, for example by signalling the queue's ioeventfd.
     ///
     /// ```
-    /// use virtqueue::{HostRing, QueueServer, features, testing};
+    /// use virtqueue::{HostRing, features, testing};
     ///
     /// let memory = testing::memory(0x1_0000);
     /// let (mut driver, queue) =
@@ -138,7 +138,7 @@ impl QueueState {
     /// let mut kicked = false;
     /// let mut queue = state.resume(|config| HostRing::new(config, &memory), || kicked = true)?;
     /// if kicked {
-    ///     assert!(QueueServer::default().serve(&mut queue, |_| 0)?.is_due());
+    ///     assert!(testing::serve(&mut queue, |_| 0)?.is_due());
     /// }
     /// assert!(driver.take_used()?.is_some());
     /// # Ok::<(), Box<dyn std::error::Error>>(())

@@ -1,7 +1,7 @@
 //! Helpers for testing devices: guest memory, a connected driver and device, and raw ring access.
 //!
 //! ```
-//! use virtqueue::{Notify, QueueServer, features, testing};
+//! use virtqueue::{Notify, features, testing};
 //!
 //! // A device that writes "pong" to each buffer, with a packed queue of 8 descriptors at 0x1000.
 //! let memory = testing::memory(0x1_0000);
@@ -10,7 +10,7 @@
 //! driver.add(&[], &[testing::segment(0x8000, 4)])?;
 //! assert_eq!(driver.publish()?, Notify::Send);
 //! let written = |chain: &virtqueue::Chain| chain.write(&memory, 0, b"pong").unwrap_or(0) as u32;
-//! assert_eq!(QueueServer::default().serve(&mut queue, written)?, Notify::Send);
+//! assert_eq!(testing::serve(&mut queue, written)?, Notify::Send);
 //! assert_eq!(driver.take_used()?.map(|used| used.written), Some(4));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -19,7 +19,7 @@
 //!
 //! ```
 //! use virtqueue::internal::descriptor::{NEXT, SplitDescriptor, WRITE};
-//! use virtqueue::{QueueServer, testing};
+//! use virtqueue::testing;
 //!
 //! let memory = testing::memory(0x1_0000);
 //! let (_, mut queue) = testing::driver_and_device(&memory, 0, 8, 0x1000);
@@ -29,13 +29,14 @@
 //! let table = config.config().descriptors;
 //! testing::write_descriptors(&memory, table, &[empty.encode(), reply.encode()]);
 //! testing::make_available(&memory, &config, 0);
-//! let _ = QueueServer::default().serve(&mut queue, |chain| chain.writable_bytes() as u32)?;
+//! let _ = testing::serve(&mut queue, |chain| chain.writable_bytes() as u32)?;
 //! assert_eq!(testing::used_elements(&memory, &config), [(0, 4)]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 use std::fmt;
 use std::sync::atomic::Ordering::{self, Acquire, Relaxed, Release};
+use std::sync::mpsc::{self, Receiver, Sender};
 
 use vm_memory::{GuestAddress, GuestMemory, GuestMemoryMmap};
 
@@ -43,8 +44,9 @@ use crate::descriptor::RawDescriptor;
 use crate::ring::Area;
 use crate::split::{AVAIL_IDX, USED_IDX, avail_slot, used_id, used_length};
 use crate::{
-    ActiveConfig, Config, DeviceQueue, DriverQueue, Fault, GuestRing, HostRing, Layout, Ring,
-    RingFeatures, Segment, guest_ring,
+    ActiveConfig, Chain, Config, Device, DeviceQueue, DriverQueue, Fault, GuestRing, Handled,
+    HostRing, Identity, KeptRequest, Layout, Notify, QueueError, Request, RequestMemory, Ring,
+    RingFeatures, Segment, VirtioDevice, guest_ring,
 };
 
 /// The ring type of the queues that `driver_and_device` creates.
@@ -100,6 +102,112 @@ pub fn driver_and_device(
     let ring = || HostRing::new(&config, memory).expect("a queue in memory");
     let driver = DriverQueue::new(&config, ring(), None).expect("a queue in memory");
     (driver, DeviceQueue::new(&config, ring()))
+}
+
+/// The identity of the devices in this module.
+const IDENTITY: Identity = Identity {
+    device_type: 0x3f,
+    class: [0xff, 0, 0],
+    queues: 1,
+    queue_size: 16,
+    config_length: 0,
+};
+
+/// Runs a round of a device that completes each chain with the length that `handle` returns.
+///
+/// # Errors
+///
+/// As [`DeviceQueue::serve`].
+pub fn serve<R: Ring>(
+    queue: &mut DeviceQueue<R>,
+    handle: impl FnMut(&Chain) -> u32,
+) -> Result<Notify, QueueError> {
+    struct Function<F>(F);
+
+    impl<F> VirtioDevice for Function<F> {
+        fn reset(&mut self) {}
+    }
+
+    impl<F: FnMut(&Chain) -> u32> Device for Function<F> {
+        fn identity(&self) -> Identity {
+            IDENTITY
+        }
+
+        fn is_ready(&self, _: u16, (): &()) -> bool {
+            true
+        }
+
+        fn handle<M: GuestMemory + ?Sized>(
+            &mut self,
+            request: Request<'_, M>,
+            (): &mut (),
+        ) -> Handled {
+            let written = self.0(&request);
+            request.complete(written)
+        }
+    }
+
+    let no_memory = GuestMemoryMmap::<()>::new();
+    queue.serve(0, &mut Function(handle), &no_memory, &mut (), 0)
+}
+
+/// A device that keeps every request and sends it to the test, which plays the host's I/O.
+#[derive(Debug)]
+pub struct Forwarder<H: RequestMemory> {
+    /// The identity that the device reports. At first it has one queue of 16 descriptors.
+    pub identity: Identity,
+    /// Gets a queue's index whenever the transport waits for its requests.
+    pub stops: Option<Sender<u16>>,
+    /// The number of resets so far.
+    pub resets: u32,
+    memory: H,
+    requests: Sender<KeptRequest<H>>,
+}
+
+impl<H: RequestMemory + Clone> Forwarder<H> {
+    /// Creates a device whose buffers are in `memory`, and the receiver of its requests.
+    #[must_use]
+    pub fn new(memory: &H) -> (Self, Receiver<KeptRequest<H>>) {
+        let (requests, receiver) = mpsc::channel();
+        let device = Self {
+            identity: IDENTITY,
+            stops: None,
+            resets: 0,
+            memory: memory.clone(),
+            requests,
+        };
+        (device, receiver)
+    }
+}
+
+impl<H: RequestMemory> VirtioDevice for Forwarder<H> {
+    fn reset(&mut self) {
+        self.resets += 1;
+    }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
+}
+
+impl<H: RequestMemory + Clone> Device for Forwarder<H> {
+    fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        request.keep(&self.memory, |request| _ = self.requests.send(request))
+    }
+
+    fn stop_queue(&mut self, queue: u16, (): &mut ()) {
+        if let Some(stops) = &self.stops {
+            let _ = stops.send(queue);
+        }
+    }
 }
 
 /// Returns a segment of `length` bytes at `address`.

@@ -5,21 +5,29 @@ use std::task::Waker;
 
 use vm_memory::GuestMemory;
 
-use crate::{DeviceQueue, Notify, QueueError, Ring};
+use crate::features::VERSION_1;
+use crate::{Handled, Request, Round};
 
-/// The feature negotiation and configuration space of a virtio device. The transport owns the
-/// queues, and passes them to [`Serve`].
+/// The feature negotiation and configuration space of a virtio device. Its requests go to
+/// [`Device`].
 pub trait VirtioDevice {
-    /// Returns the offered feature bits. The transport decides whether to offer
-    /// `VIRTIO_F_ACCESS_PLATFORM`.
-    fn offered(&self) -> u64;
+    /// Returns the offered feature bits. If they include no feature of the ring, a
+    /// [`Runner`](crate::Runner) offers and negotiates those itself. The transport decides whether
+    /// to offer `VIRTIO_F_ACCESS_PLATFORM`.
+    fn offered(&self) -> u64 {
+        VERSION_1
+    }
 
-    /// Sets the features accepted by the driver. Returns `false`, without effect, if the choice is
-    /// invalid.
-    fn negotiate(&mut self, features: u64) -> bool;
+    /// Sets those of the offered features that the driver has accepted. Returns `false`, without
+    /// effect, if the choice is invalid.
+    fn negotiate(&mut self, _features: u64) -> bool {
+        true
+    }
 
     /// Reads the device configuration; bytes beyond its end are 0.
-    fn read_config(&self, offset: u64, data: &mut [u8]);
+    fn read_config(&self, _offset: u64, data: &mut [u8]) {
+        data.fill(0);
+    }
 
     /// Writes to the device configuration space. The default does nothing, since most devices have
     /// no writable fields.
@@ -33,7 +41,7 @@ pub trait VirtioDevice {
     }
 
     /// Resets the device, including the negotiated features. This must not wait for requests in
-    /// flight: report them in [`resetting_queues`](Self::resetting_queues).
+    /// flight, which the transport does.
     fn reset(&mut self);
 
     /// Returns whether [`reset_queue`](Self::reset_queue) is sufficient to reset one queue, so that
@@ -42,13 +50,13 @@ pub trait VirtioDevice {
         false
     }
 
-    /// Forgets every chain of queue `index`, which the driver has reset (virtio 1.3, 2.6.1). A
-    /// device that holds no chain between calls can keep the empty default.
+    /// Forgets what the device knows of queue `index`, which the driver has reset (virtio 1.3,
+    /// 2.6.1).
     fn reset_queue(&mut self, _index: u16) {}
 
     /// Returns a [bitmask](Identity::queue_bit) of the queues whose requests from before a reset or
-    /// a [drain](Serve::drain) may still access guest memory. The transport confirms that event
-    /// only when their bits are clear. Wake the [waker](Serve::set_waker) when a bit clears.
+    /// a drain may still access guest memory. The transport confirms that event only when their
+    /// bits are clear. A [`Runner`](crate::Runner) reports the requests that its device has kept.
     fn resetting_queues(&self) -> u64 {
         0
     }
@@ -88,41 +96,65 @@ impl Identity {
     }
 }
 
-/// A device that processes its queues over any transport.
+/// A device that handles requests, over any transport.
 ///
-/// `B` is the device's backend, such as the disk of a block device or the source of an entropy
-/// device. Use `()` if the device needs no backend. The backend is passed to each call, along with
-/// the queue and guest memory.
-pub trait Serve<B: ?Sized = ()>: VirtioDevice {
+/// The library owns the loop. In each [`Round`] on a queue, it calls [`handle`](Self::handle) for
+/// as long as the queue has a request and the device [is ready](Self::is_ready). It then publishes
+/// the completed requests, and decides about kicks and the interrupt.
+///
+/// `B` is the device's backend, such as the disk of a block device. It is passed to each call, so
+/// that the device's state can be saved without it.
+pub trait Device<B: ?Sized = ()>: VirtioDevice {
     /// Returns the device type and queue layout.
     fn identity(&self) -> Identity;
 
-    /// Processes queue `index` and returns whether to interrupt the driver. The transport calls
-    /// this after a kick, and whenever [`wants`](Self::wants) has the queue's bit set. `now` is in
-    /// nanoseconds.
+    /// Returns whether the device can take the next request of `queue`. For a receive queue, that
+    /// is when it has something to deliver.
     ///
-    /// # Errors
-    ///
-    /// Fails if the driver violated the queue protocol: the device needs a reset.
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        backend: &mut B,
-        now: u64,
-    ) -> Result<Notify, QueueError>;
+    /// The library asks again after each request on any queue, and after each kick, deadline and
+    /// [wake-up](Self::set_waker).
+    fn is_ready(&self, queue: u16, backend: &B) -> bool;
 
-    /// Returns a [bitmask](Identity::queue_bit) of the queues that need processing even without a
-    /// kick, for example because the backend has received data.
+    /// Handles one request. Only the methods that dispose of the request return a [`Handled`], so
+    /// no request can be forgotten.
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
+        backend: &mut B,
+    ) -> Handled;
+
+    /// Precedes each round, even one without requests. A device can fetch its input here.
+    fn begin_round(&mut self, _round: &mut Round, _backend: &mut B) {}
+
+    /// Follows each round. A device can submit the I/O of all its requests here. Those that it
+    /// completes meanwhile are still published with this round.
+    fn end_round(&mut self, _round: &Round, _backend: &mut B) {}
+
+    /// Tells the device that the transport waits for the requests that it has
+    /// [kept](Request::keep), because `queue` is being stopped, saved or reset, or loses its access
+    /// to memory. The device must return those that would not finish without it, such as receive
+    /// buffers. This is called again after each wake-up.
+    fn stop_queue(&mut self, _queue: u16, _backend: &mut B) {}
+
+    /// Receives the transport's waker, before the first round. A device that becomes ready through
+    /// another thread wakes it.
+    fn set_waker(&mut self, _waker: &Waker) {}
+
+    /// Returns the time, in nanoseconds, at which the device needs a round even without an event.
+    fn next_deadline(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns a [bitmask](Identity::queue_bit) of further queues that need a round, for the sake
+    /// of [`begin_round`](Self::begin_round). Queues for which the device is ready need no bit.
     fn wants(&self, _backend: &B) -> u64 {
         0
     }
 
-    /// Returns the time, in nanoseconds, at which the device must be served even if no event has
-    /// occurred. If [`wants`](Self::wants) names no queue that ends the deadline, all are served.
-    fn next_deadline(&self) -> Option<u64> {
-        None
+    /// Returns whether a request may wait for a later one of its queue, as one for a file lock
+    /// does. A daemon then never returns requests in order for the sake of crash recovery.
+    fn needs_overtaking(&self) -> bool {
+        false
     }
 
     /// Returns whether the configuration has changed since the last call, so that the driver must
@@ -136,28 +168,4 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
     fn configure(&mut self, offset: u64, data: &[u8], _backend: &mut B) {
         self.write_config(offset, data);
     }
-
-    /// Returns the chains that the device holds, because queue `index` is about to be stopped,
-    /// disabled or saved, or to lose its access to memory. The device completes or puts back what
-    /// it can, and pops nothing.
-    ///
-    /// The transport calls this again after each wake-up, until no chain is
-    /// [outstanding](DeviceQueue::outstanding). A later [`serve`](Self::serve) resumes the queue.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the driver violated the queue protocol: the device needs a reset.
-    fn drain<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        _index: u16,
-        _queue: &mut DeviceQueue<R>,
-        _memory: &M,
-        _backend: &mut B,
-    ) -> Result<Notify, QueueError> {
-        Ok(Notify::Idle)
-    }
-
-    /// Receives the transport's waker, before any queue is served. Waking it from any thread makes
-    /// the transport call [`wants`](Self::wants), and check whether a reset or a drain has ended.
-    fn set_waker(&mut self, _waker: Waker) {}
 }

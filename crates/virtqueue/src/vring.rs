@@ -2,10 +2,12 @@
 //!
 //! The crate's `doc/vhost-user-backend.md` shows how to replace `VringRwLock` with it.
 
+mod devices;
 mod dirty_log;
 mod framework;
 mod life_cycle;
 mod missing_memory;
+mod requests;
 
 use std::fs::File;
 use std::io::Write;
@@ -18,11 +20,12 @@ use std::{fmt, io, mem, thread};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use vhost_user_backend::{VringRwLock, VringState, VringStateGuard, VringStateMutGuard, VringT};
 use virtio_queue::Error as VirtioQueueError;
-use vm_memory::{GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap};
+use vm_memory::{GuestMemoryAtomic, GuestMemoryMmap};
 
+use crate::QueueError;
+use crate::kept::Returns;
 use crate::recovery::RecoveryError;
 use crate::state::RestoreError;
-use crate::{QueueError, RequestQueue};
 use framework::FrameworkThread;
 use life_cycle::LifeCycle;
 use missing_memory::MissingMemory;
@@ -35,7 +38,7 @@ pub use dirty_log::{DirtyLog, VringBitmap};
 pub type Memory<B = ()> = GuestMemoryAtomic<GuestMemoryMmap<B>>;
 
 /// A request that was popped from a [`Vring`].
-pub type Request<B = ()> = crate::Request<Memory<B>>;
+pub type Request<B = ()> = crate::KeptRequest<Memory<B>>;
 
 type Map<B> = Arc<GuestMemoryMmap<B>>;
 type Locked<'s, B> = MutexGuard<'s, LifeCycle<B>>;
@@ -66,7 +69,8 @@ const FOREIGN_KICK_PAUSE: Duration = Duration::from_millis(1);
 /// - A ring or a request outside the memory table waits up to two seconds for a new region.
 /// - A driver's error stops the ring, and is signalled through the error eventfd.
 ///
-/// Take requests with [`pop`](Self::pop). The `virtio_queue::Queue` behind `get_ref` and `get_mut`
+/// Run a device with [`serve`](Self::serve), or take requests with [`pop`](Self::pop).
+/// The `virtio_queue::Queue` behind `get_ref` and `get_mut`
 /// does not know where the ring is, so every use of it fails, as does `add_used`.
 pub struct Vring<B: VringBitmap = ()>(Arc<Shared<B>>);
 
@@ -75,12 +79,12 @@ struct Shared<B: VringBitmap> {
     /// public constructor.
     settings: VringRwLock<Memory<B>>,
     memory: Memory<B>,
-    requests: RequestQueue<Memory<B>>,
+    requests: Arc<Returns>,
     life_cycle: Mutex<LifeCycle<B>>,
     missing_memory: Arc<MissingMemory<B>>,
     /// Signalled when a request is returned while the ring is not active.
     returned: Condvar,
-    /// Whether the backend has ever called `pop`.
+    /// Whether the backend has ever called `pop` or `serve`.
     is_ported: AtomicBool,
     /// Whether the backend has ever called `is_stopping`.
     is_told_of_stops: AtomicBool,
@@ -110,12 +114,15 @@ pub enum VringError {
          them with Vring::pop, and return them with Request::complete"
     )]
     IncompletePort,
-    /// The ring appears to be packed, but the backend has not called [`Vring::set_features`].
-    #[error(
-        "the vring's base does not fit a split ring, and its features are unknown: pass them to \
-         Vring::set_features before Vring::pop"
-    )]
+    /// The backend has not called [`Vring::set_features`]. That call ends the error.
+    #[error("the vring's features are unknown: pass them to Vring::set_features before Vring::pop")]
     UnknownFeatures,
+    /// A migration would miss the device's writes to some memory.
+    #[error(
+        "the dirty log does not cover all memory: cancel the migration, and restart the vring with \
+         a log of sufficient size"
+    )]
+    LogTooSmall,
     /// The front end has sent no eventfd for kicks.
     #[error("vhost-user-backend cannot poll a vring: make the front end send an eventfd for kicks")]
     NoKick,
@@ -140,19 +147,24 @@ pub enum VringError {
 }
 
 impl<B: VringBitmap> Vring<B> {
-    /// Returns the next request. After a kick, call this until it returns `None`, which also
-    /// enables the next kick.
+    /// Returns the next request. If the handler returns before it has got `None`, the framework
+    /// calls it again.
     #[must_use]
     pub fn pop(&self) -> Option<Request<B>> {
-        if !self.0.is_ported.load(Ordering::Relaxed) {
-            let mut life_cycle = self.0.life_cycle.lock();
-            self.0.is_ported.store(true, Ordering::Relaxed);
+        let mut life_cycle = self.0.life_cycle.lock();
+        if !self.0.is_ported.swap(true, Ordering::Relaxed) {
             (life_cycle.error).take_if(|error| *error == VringError::IncompletePort);
         }
-        self.0.pop_available().or_else(|| {
-            let has_requests = self.0.life_cycle.lock().fill();
-            has_requests.then(|| self.0.pop_available())?
-        })
+        life_cycle.pop()
+    }
+
+    /// Returns each request as soon as it is completed. A device needs this if a request can wait
+    /// for a later one, as one for a file lock does. Call it before the first `pop`.
+    ///
+    /// Nothing then records which requests are in flight. A daemon that takes over a ring with
+    /// unreturned requests, after a crash or a migration, therefore stops it with an error.
+    pub fn allow_overtaking(&self) {
+        self.0.life_cycle.lock().allows_overtaking = true;
     }
 
     /// Calls `work`, and publishes the requests that are completed in the meantime together, with
@@ -165,8 +177,8 @@ impl<B: VringBitmap> Vring<B> {
     }
 
     /// Sets the features that the driver has accepted, which the framework passes only to the
-    /// backend. Call this before `pop`, or the ring assumes neither `VIRTIO_F_RING_PACKED` nor
-    /// `VIRTIO_F_IN_ORDER`, and logs a warning. Repeating the call has no effect.
+    /// backend. Call this before `pop`, or the ring stops with an error. Repeating the call has no
+    /// effect.
     pub fn set_features(&self, features: u64) {
         self.0.life_cycle.lock().set_features(features);
     }
@@ -228,17 +240,6 @@ impl<B: VringBitmap> Vring<B> {
 }
 
 impl<B: VringBitmap> Shared<B> {
-    /// Pops the oldest available request, unless it must wait for the memory of its buffers.
-    fn pop_available(&self) -> Option<Request<B>> {
-        let request = self.requests.pop_if(|chain, map| {
-            let mut buffers = chain.readable().iter().chain(chain.writable());
-            buffers.all(|buffer| map.check_range(buffer.address, buffer.length as usize))
-                || !self.missing_memory.schedule_retry(map)
-        })?;
-        self.missing_memory.note_progress();
-        Some(request)
-    }
-
     /// Waits until the device has returned its requests, and publishes them. The second result is
     /// `false` if the device has returned none for `timeout`. The ring must not be active.
     fn drain<'s>(&self, mut life_cycle: Locked<'s, B>, timeout: Duration) -> (Locked<'s, B>, bool) {
@@ -281,8 +282,7 @@ impl<B: VringBitmap> Shared<B> {
         if !mem::replace(&mut life_cycle.is_enabled, false) {
             return life_cycle;
         }
-        self.requests.stop();
-        if self.requests.is_draining() {
+        if self.requests.in_flight() > 0 {
             // The framework still handles kicks, so the device can see that the ring is stopping.
             self.missing_memory.kick();
         }
@@ -365,11 +365,11 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
         let first_map = framework::count_ring(&memory)?;
         Ok(Self(Arc::new_cyclic(|shared| {
             let publisher = Waker::from(Arc::new(Publisher(shared.clone())));
-            let requests = RequestQueue::new(memory.clone(), publisher);
+            let requests = Returns::new(publisher);
             let missing_memory = MissingMemory::new(memory.clone());
             let life_cycle = LifeCycle::new(
                 memory.clone(),
-                requests.clone(),
+                Arc::clone(&requests),
                 Arc::clone(&missing_memory),
                 max_queue_size,
             );
@@ -402,7 +402,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
         self.0.settings.get_mut()
     }
 
-    /// Always fails. Use [`Request::complete`](crate::Request::complete).
+    /// Always fails. Use [`KeptRequest::complete`](crate::KeptRequest::complete).
     fn add_used(&self, _: u16, _: u32) -> Result<(), VirtioQueueError> {
         log::error!("this vring does not support add_used: use Vring::pop and Request::complete");
         Err(VirtioQueueError::InvalidDescriptorIndex)
@@ -416,10 +416,10 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     /// Returns whether a request can be popped.
     fn enable_notification(&self) -> Result<bool, VirtioQueueError> {
         // A handler that repeats until this is `false` would keep the missing memory from arriving.
-        Ok(self.0.life_cycle.lock().fill() && !self.0.missing_memory.is_retry_scheduled())
+        Ok(self.0.life_cycle.lock().has_requests() && !self.0.missing_memory.is_retry_scheduled())
     }
 
-    /// Does nothing, because the ring disables kicks while it reads chains.
+    /// Does nothing, because the ring decides about kicks itself.
     fn disable_notification(&self) -> Result<(), VirtioQueueError> {
         Ok(())
     }
@@ -522,6 +522,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 Arc::<Shared<B>>::downgrade(&self.0),
             );
         }
+        self.0.life_cycle.lock().is_kick_pending = false;
         if self.0.life_cycle.lock().is_disconnected {
             // The front end may have given the same eventfd to another daemon. It cannot be taken
             // out of the framework's `epoll`, which reports it until that daemon has read it.

@@ -12,6 +12,7 @@ mod hotplug;
 mod iommu;
 mod layout;
 mod loom;
+mod moody;
 mod no_allocation;
 mod recovery;
 mod requests;

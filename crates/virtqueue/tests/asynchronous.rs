@@ -131,7 +131,7 @@ fn reset_cancels_requests_without_writing_the_ring() {
         requests.reset();
         assert!(late.is_cancelled());
         late.complete(4);
-        assert!(requests.pop().is_none());
+        assert!(requests.pop().unwrap().is_cancelled());
         assert_eq!(requests.serve(&mut queue), Ok(Notify::Idle));
         assert!(rings() == before);
     }

@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
-use crate::common::{BUFFERS, config, device, driver, indirect_driver, memory, segment};
+use crate::common::{
+    BUFFERS, complete_some, config, device, driver, indirect_driver, memory, segment,
+};
 use proptest::prelude::*;
 use virtqueue::driver::AddError;
 use virtqueue::state::Undrained;
@@ -190,7 +192,7 @@ proptest! {
                     let (published, completed) = (&mut model.published, &mut model.completed);
                     let history = &mut model.history;
                     let expected = published.len().min(usize::from(limit));
-                    let served = device.serve(&mut chain, limit.into(), |chain| {
+                    let served = complete_some(&mut device, &mut chain, limit.into(), |chain| {
                         let posted = published.pop_front().expect("it was published");
                         history.push(posted.sequence);
                         assert_eq!(chain.readable(), posted.readable);
@@ -308,7 +310,7 @@ fn a_queue_is_saved_after_chains_were_put_back() {
             for _ in 0..3 {
                 driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
                 let _ = driver.publish().unwrap();
-                assert_eq!(device.serve(&mut chain, 1, |_| 0), Ok(1));
+                assert_eq!(complete_some(&mut device, &mut chain, 1, |_| 0), Ok(1));
                 let _ = device.flush().unwrap();
                 driver.take_used().unwrap().unwrap();
             }

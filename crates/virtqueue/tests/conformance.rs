@@ -15,8 +15,8 @@ use virtqueue::{
 };
 
 use crate::common::{
-    BUFFERS, DESCRIPTORS, DEVICE_AREA, DRIVER_AREA, TABLES, all_configs, basic_config, config,
-    device, driver, indirect_driver, memory, segment, take_all,
+    BUFFERS, DESCRIPTORS, DEVICE_AREA, DRIVER_AREA, TABLES, all_configs, basic_config,
+    complete_some, config, device, driver, indirect_driver, memory, segment, take_all,
 };
 
 #[test]
@@ -85,14 +85,13 @@ fn device_writes_neither_the_split_table_nor_the_driver_area() {
             )
         };
         let before = read_only();
-        let served =
-            virtqueue::QueueServer::default().serve(&mut device(&config, &memory).0, |chain| {
-                chain
-                    .write(&memory, 0, b"too long")
-                    .unwrap()
-                    .try_into()
-                    .unwrap()
-            });
+        let served = virtqueue::testing::serve(&mut device(&config, &memory).0, |chain| {
+            chain
+                .write(&memory, 0, b"too long")
+                .unwrap()
+                .try_into()
+                .unwrap()
+        });
         assert_eq!((served, read_only()), (Ok(Notify::Send), before));
     }
 }
@@ -120,7 +119,7 @@ fn in_order_driver_links_descriptors_in_ring_order() {
             assert_eq!(next, (left > 0).then_some(index));
         }
         let _ = driver.publish().unwrap();
-        assert_eq!(device.serve(&mut chain, 1, |_| 0), Ok(1));
+        assert_eq!(complete_some(&mut device, &mut chain, 1, |_| 0), Ok(1));
         let _ = device.flush().unwrap();
         assert_eq!(take_all(&mut driver).len(), 1);
     }
@@ -204,7 +203,7 @@ fn split_notifications_follow_only_the_negotiated_field() {
             };
             driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
             assert_eq!(driver.publish().unwrap().is_due(), is_due, "{case}");
-            assert_eq!(device.serve(&mut chain, 1, |_| 0), Ok(1));
+            assert_eq!(complete_some(&mut device, &mut chain, 1, |_| 0), Ok(1));
             assert_eq!(device.flush().unwrap().is_due(), is_due, "{case}");
         }
     }
@@ -245,7 +244,7 @@ fn spurious_notifications_yield_no_chains() {
             );
             driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
             let _ = driver.publish().unwrap();
-            assert_eq!(device.serve(&mut chain, 2, |_| 0), Ok(1));
+            assert_eq!(complete_some(&mut device, &mut chain, 2, |_| 0), Ok(1));
             let _ = device.flush().unwrap();
             assert_eq!(take_all(&mut driver).len(), 1);
         }
@@ -265,7 +264,7 @@ fn device_never_sees_part_of_a_chain() {
                 found.borrow_mut().push(chain.readable().to_vec());
                 0
             };
-            device.serve(chain, 4, record).unwrap();
+            complete_some(device, chain, 4, record).unwrap();
             let _ = device.flush().unwrap();
         });
         let mut driver = DriverQueue::new(&config, ring, None).unwrap();
@@ -347,7 +346,7 @@ fn packed_descriptors_are_not_modified_after_publication() {
     assert_eq!(slots(), available);
     for count in 0..4 {
         let before = slots();
-        assert_eq!(device.serve(&mut chain, 1, |_| 2), Ok(1));
+        assert_eq!(complete_some(&mut device, &mut chain, 1, |_| 2), Ok(1));
         let _ = device.flush().unwrap();
         assert_eq!(slots()[..count], before[..count]);
         assert_ne!(PackedDescriptor::decode(slots()[count]).flags & USED, 0);

@@ -118,7 +118,7 @@ fn run(config: Config, is_tracked: bool, steps: &[(u8, Index)]) {
                 seen.replace(image(&memory));
             }
             4..7 if !held.is_empty() => {
-                let request: virtqueue::Request<_> = held.remove(index.index(held.len()));
+                let request: virtqueue::KeptRequest<_> = held.remove(index.index(held.len()));
                 request.complete(LENGTH.into());
             }
             7 if held.is_empty() && queue.outstanding() == 0 => {

@@ -9,9 +9,7 @@ use virtqueue::vm_memory::iommu::{Error, IotlbIterator, IovaRange};
 use virtqueue::vm_memory::{
     Bytes, GuestAddress, GuestMemoryMmap, Iommu, IommuMemory, Iotlb, Permissions,
 };
-use virtqueue::{
-    ActiveConfig, Chain, DeviceQueue, GuestRing, QueueError, QueueServer, features, testing,
-};
+use virtqueue::{ActiveConfig, Chain, DeviceQueue, GuestRing, QueueError, features, testing};
 
 use crate::common::owner::Requests;
 use crate::common::{BUFFERS, DESCRIPTORS, DEVICE_AREA, all_configs, driver, memory, segment};
@@ -111,25 +109,26 @@ fn chain_io_obeys_iommu_mappings() {
 /// Expects one IOMMU translation per ring access, and one for the data.
 #[test]
 fn request_costs_one_translation_for_each_access() {
-    // A split queue makes nine accesses: `avail.idx`, the available entry, the descriptor, the
-    // data, the used element, `avail_event`, `avail.idx` again, `used.idx` and `used_event`.
+    // A split queue makes ten accesses: `avail.idx`, the available entry, the descriptor, the data,
+    // the used element, `avail.idx` for a late chain, `avail_event`, `used.idx`, `used_event`, and
+    // `avail.idx` after the fence.
     //
-    // A packed queue also makes nine. It disables kicks, reads the flags and the address, writes
+    // A packed queue makes nine. It disables kicks, reads the flags and the address, writes
     // the data, polls the next descriptor, enables kicks, polls again, writes the used descriptor,
     // and reads the driver's event suppression.
-    for layout in [0, features::RING_PACKED] {
+    for (layout, accesses) in [(0, 10), (features::RING_PACKED, 9)] {
         let memory = memory();
         let translated = translated_memory(&memory);
         let config = testing::config(layout | features::EVENT_IDX, 8, 0x1000);
         let mut driver = driver(&config, &memory);
         driver.add(&[], &[segment(IOVA + 0x1000, 4)]).unwrap();
         let _ = driver.publish().unwrap();
-        let served = QueueServer::default().serve(&mut device(&config, &translated), |chain| {
+        let served = testing::serve(&mut device(&config, &translated), |chain| {
             chain.writer(&translated).write_all(b"pong").unwrap();
             4
         });
         assert!(served.unwrap().is_due());
-        assert_eq!(translated.iommu().translations.load(Relaxed), 9);
+        assert_eq!(translated.iommu().translations.load(Relaxed), accesses);
     }
 }
 

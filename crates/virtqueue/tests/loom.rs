@@ -17,12 +17,11 @@ use std::sync::atomic::Ordering::{self, Relaxed, SeqCst};
 
 use loom::sync::atomic::{AtomicU64, fence};
 use loom::thread::{self, JoinHandle};
-use virtqueue::batch::{Batch, Immediate};
 use virtqueue::driver::IndirectTables;
 use virtqueue::ring::{Area, RawDescriptor};
 use virtqueue::testing::{config, segment};
 use virtqueue::vm_memory::GuestMemoryMmap;
-use virtqueue::{Chain, DeviceQueue, DriverQueue, Fault, Notify, Pending, QueueServer, Ring};
+use virtqueue::{Chain, DeviceQueue, DriverQueue, Fault, Notify, Pending, Ring};
 
 use crate::common::owner::Requests;
 
@@ -147,27 +146,24 @@ impl Ring for LoomRing {
 enum Mode {
     /// Pops and completes all available chains, then flushes once.
     Batched,
-    /// Calls `Batch::flush_if_due` after each chain.
+    /// Flushes after each chain.
     Immediate,
     /// Like `Immediate`, but first puts each chain back, and saves and resumes the queue.
     Resumed,
     /// Uses `flush_without_interrupt`, and calls `needs_interrupt` while a completion is still
     /// unflushed.
     Deferred,
-    /// Calls `DeviceQueue::serve` with a limit of one chain.
-    Serve,
-    /// Calls `QueueServer::serve`.
+    /// Runs the library's loop.
     Server,
-    /// Uses an `AsyncServer`, and completes the requests newest first.
+    /// Keeps the requests, and completes them newest first.
     Async,
 }
 
-const MODES: [Mode; 7] = [
+const MODES: [Mode; 6] = [
     Mode::Batched,
     Mode::Immediate,
     Mode::Resumed,
     Mode::Deferred,
-    Mode::Serve,
     Mode::Server,
     Mode::Async,
 ];
@@ -241,14 +237,8 @@ impl Device {
         let ring = self.queue.ring().clone();
         let handler = |chain: &Chain| answer(&ring, chain, &mut self.served);
         match self.mode {
-            Mode::Serve => {
-                self.queue
-                    .serve(&mut self.chain, 1, handler)
-                    .expect("stale data");
-                notify(self.queue.flush().unwrap());
-            }
             Mode::Server => {
-                let served = QueueServer::default().serve(&mut self.queue, handler);
+                let served = virtqueue::testing::serve(&mut self.queue, handler);
                 notify(served.expect("stale data"));
             }
             Mode::Async => self.serve_newest_first(&ring, notify),
@@ -271,9 +261,7 @@ impl Device {
             self.queue.complete(head, written).unwrap();
             match self.mode {
                 Mode::Immediate | Mode::Resumed => {
-                    let mut batch = Batch::default();
-                    batch.add(0, 0);
-                    notify(batch.flush_if_due(&mut self.queue, &Immediate, 0).unwrap());
+                    notify(self.queue.flush().unwrap());
                 }
                 Mode::Deferred => {
                     notify(self.queue.needs_interrupt().unwrap());

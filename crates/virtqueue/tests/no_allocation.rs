@@ -1,11 +1,14 @@
 //! Uses a counting allocator to check that processing chains does not allocate.
 
 use std::io::Write;
+use std::sync::Arc;
 
 use test_support::AllocationCounter;
-use virtqueue::{Layout, RingFeatures};
+use virtqueue::vm_memory::{GuestMemory, GuestMemoryMmap};
+use virtqueue::{
+    Device, Handled, Identity, KeptRequest, Layout, Request, RingFeatures, VirtioDevice,
+};
 
-use crate::common::owner::Requests;
 use crate::common::{BUFFERS, all_configs, config, device, indirect_driver, memory, segment};
 
 #[global_allocator]
@@ -39,26 +42,57 @@ fn chains_cost_no_allocation() {
     }
 }
 
+type Memory = Arc<GuestMemoryMmap>;
+
+/// Keeps its requests in a list, because a channel allocates.
+struct Keeping(Vec<KeptRequest<Memory>>);
+
+impl VirtioDevice for Keeping {
+    fn reset(&mut self) {}
+}
+
+impl Device<Memory> for Keeping {
+    fn identity(&self) -> Identity {
+        unreachable!("there is no transport")
+    }
+
+    fn is_ready(&self, _: u16, _: &Memory) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
+        memory: &mut Memory,
+    ) -> Handled {
+        request.keep(memory, |request| self.0.push(request))
+    }
+}
+
 #[test]
 fn requests_and_their_views_reuse_their_storage() {
     let memory = memory();
     for config in all_configs(8) {
         let mut driver = crate::common::driver(&config, &memory);
         let mut queue = device(&config, &memory).0;
-        let mut requests = Requests::new(&memory);
+        let mut keeping = Keeping(Vec::new());
+        let mut handle = Arc::new(memory.clone());
         let mut round = || {
             for _ in 0..2 {
                 driver.add(&[], &[segment(BUFFERS, 4); 3]).unwrap();
             }
             let _ = driver.publish().unwrap();
-            let _ = requests.serve(&mut queue).unwrap();
-            let popped = [(); 2].map(|()| requests.pop().unwrap());
-            for mut request in popped.into_iter().rev() {
+            let _ = queue
+                .serve(0, &mut keeping, &memory, &mut handle, 0)
+                .unwrap();
+            while let Some(mut request) = keeping.0.pop() {
                 request.writer().write_all(b"in two").unwrap();
                 request.map_writable(0..6).unwrap();
                 request.complete(6);
             }
-            let _ = requests.serve(&mut queue).unwrap();
+            let _ = queue
+                .serve(0, &mut keeping, &memory, &mut handle, 0)
+                .unwrap();
             while driver.take_used().unwrap().is_some() {}
             ALLOCATIONS.count()
         };

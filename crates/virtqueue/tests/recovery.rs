@@ -1,16 +1,20 @@
 //! A device that is killed between any two of its accesses to shared memory, also while it recovers.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 use proptest::prelude::*;
-use proptest::sample::select;
-use virtqueue::features::{EVENT_IDX, IN_ORDER, RING_PACKED};
-use virtqueue::recovery::{RecoveryError, Tracking};
+use proptest::sample::{Index, select};
+use virtqueue::features::{EVENT_IDX, RING_PACKED};
+use virtqueue::recovery::{InflightMemory, RecoveryError, Tracking, inflight_bytes};
 use virtqueue::testing::{self, Interleaved, TestRing, segment};
 use virtqueue::vm_memory::GuestMemoryMmap;
-use virtqueue::{ActiveConfig, Chain, DeviceQueue, DriverQueue, HostRing, Ring};
+use virtqueue::{ActiveConfig, DeviceQueue, DriverQueue, HostRing, Runner};
+
+use crate::common::{all_configs, indirect_driver, take_all};
+use crate::moody::{Moody, moods};
 
 const PACKED_START: u16 = 0x8000;
 
@@ -27,35 +31,51 @@ fn recover<'m>(
     DeviceQueue::recover(config, ring(memory, config), base, tracking).map(|(queue, _)| queue)
 }
 
-/// Completes all available chains with their whole length.
-fn serve(queue: &mut DeviceQueue<impl Ring>) {
-    let mut chain = Chain::new(queue.config());
-    while let Some(head) = queue.pop(&mut chain).unwrap() {
-        let length = chain.writable_bytes().try_into().unwrap();
-        queue.complete(head, length).unwrap();
-    }
-    let _ = queue.flush().unwrap();
-}
-
 /// Passes one request through a queue.
 fn exchange(driver: &mut DriverQueue<TestRing<'_>>, queue: &mut DeviceQueue<TestRing<'_>>) {
     driver.add(&[], &[segment(0x800, 1)]).unwrap();
     let _ = driver.publish().unwrap();
-    serve(queue);
+    let _ = testing::serve(queue, |_| 1).unwrap();
     driver.take_used().unwrap().unwrap();
 }
 
-/// Runs `device` with a hook that kills it at its `accesses`-th call.
-fn run_until_killed(accesses: usize, device: impl FnOnce(&dyn Fn())) {
-    struct Killed;
-    let left = Cell::new(accesses);
-    let hook = || match left.get() {
-        0 => resume_unwind(Box::new(Killed)),
-        count => left.set(count - 1),
-    };
-    match catch_unwind(AssertUnwindSafe(|| device(&hook))) {
-        Err(panic) if !panic.is::<Killed>() => resume_unwind(panic),
-        _ => {}
+/// Counts down the accesses to shared memory that a device has left.
+#[derive(Clone, Debug, Default)]
+struct Life(Arc<AtomicUsize>);
+
+struct Killed;
+
+impl Life {
+    fn access(&self) {
+        if self.0.fetch_sub(1, Relaxed) == 0 {
+            resume_unwind(Box::new(Killed));
+        }
+    }
+
+    fn run(&self, accesses: usize, device: impl FnOnce()) {
+        self.0.store(accesses, Relaxed);
+        match catch_unwind(AssertUnwindSafe(device)) {
+            Err(panic) if !panic.is::<Killed>() => resume_unwind(panic),
+            _ => {}
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Region(Arc<[AtomicU64]>, Life);
+
+impl InflightMemory for Region {
+    fn length(&self) -> usize {
+        8 * self.0.len()
+    }
+
+    fn load(&self, index: usize) -> u64 {
+        self.0[index].load(Relaxed)
+    }
+
+    fn store(&self, index: usize, value: u64) {
+        self.1.access();
+        self.0[index].store(value, Relaxed);
     }
 }
 
@@ -131,35 +151,84 @@ fn untracked_queue_is_refused_while_chains_may_have_been_overtaken() {
     assert_eq!(resume(true), None);
 }
 
-proptest! {
-    /// The length of a request's buffer identifies it, and must come back as its used length.
-    #[test]
-    fn each_request_of_an_ordered_split_queue_returns_once_across_kills(
-        features in select(vec![0, EVENT_IDX, IN_ORDER]),
-        size in select(vec![1, 2, 4, 8_u16]),
-        base: u16,
-        lives in prop::collection::vec((0..60_usize, 0..8_u32), 1..20),
-    ) {
-        let memory = testing::memory(0x1000);
-        let config = testing::config(features, size, 0);
-        let mut driver = DriverQueue::new(&config, ring(&memory, &config), None).unwrap();
-        let mut waiting = BTreeMap::new();
-        let mut lengths = 1..;
-        for (accesses, requests) in lives.into_iter().chain([(usize::MAX, 0)]) {
-            for length in lengths.by_ref().take(requests as usize) {
-                if let Ok(id) = driver.add(&[], &[segment(0, length)]) {
-                    waiting.insert(id, length);
+/// The accesses after which a device is killed, its moods, and the steps of its life.
+type Lives = Vec<(usize, Vec<u8>, Vec<(u8, Index)>)>;
+
+fn lives() -> impl Strategy<Value = Lives> {
+    let steps = prop::collection::vec((0..10_u8, any::<Index>()), 0..40);
+    prop::collection::vec((0..250_usize, moods(), steps), 1..10)
+}
+
+/// The length of a request's buffer identifies it, and must come back as its used length. The base
+/// is always that of the first start, as it is for a packed ring under QEMU.
+fn check_kills(config: &ActiveConfig, has_region: bool, lives: Lives) {
+    let memory = crate::common::memory();
+    let mut driver = match config.config().features.indirect {
+        true => indirect_driver(config, &memory),
+        false => crate::common::driver(config, &memory),
+    };
+    let life = Life::default();
+    let words = inflight_bytes(config.config().layout, config.config().size) / 8;
+    let region = Region(
+        (0..words).map(|_| AtomicU64::new(0)).collect(),
+        life.clone(),
+    );
+    let mut waiting = BTreeMap::new();
+    let mut serial = 0;
+    for (accesses, moods, steps) in lives.into_iter().chain([(usize::MAX, vec![], vec![])]) {
+        life.run(accesses, || {
+            let tracking = match has_region {
+                true => Tracking::Inflight(Box::new(region.clone())),
+                false => Tracking::InOrder,
+            };
+            let ring = Interleaved::new(ring(&memory, config), || life.access());
+            let (mut queue, _) =
+                DeviceQueue::recover(config, ring, PACKED_START, tracking).unwrap();
+            let mut runner = Runner::new(Moody::new(moods, &memory), ());
+            let _ = runner.serve(0, &mut queue, &memory, 0).unwrap();
+            for (action, index) in steps {
+                match action {
+                    0..3 => {
+                        serial += 1;
+                        let header = &[segment(0x800, 1); 2][..index.index(3)];
+                        if let Ok(id) = driver.add(header, &[segment(0, serial)]) {
+                            waiting.insert(id, serial);
+                            let _ = driver.publish().unwrap();
+                        }
+                    }
+                    3..6 => runner.device.complete_kept(index),
+                    6..9 => _ = runner.serve(0, &mut queue, &memory, 0).unwrap(),
+                    _ => {
+                        for (id, written) in take_all(&mut driver) {
+                            assert_eq!(waiting.remove(&id), Some(written));
+                        }
+                    }
                 }
             }
-            let _ = driver.publish().unwrap();
-            run_until_killed(accesses, |hook| {
-                let ring = Interleaved::new(ring(&memory, &config), hook);
-                serve(&mut DeviceQueue::recover(&config, ring, base, Tracking::InOrder).unwrap().0);
-            });
-            while let Some(used) = driver.take_used().unwrap() {
-                prop_assert_eq!(waiting.remove(&used.id), Some(used.written));
-            }
-        }
-        prop_assert!(waiting.is_empty());
+        });
+    }
+    for (id, written) in take_all(&mut driver) {
+        assert_eq!(waiting.remove(&id), Some(written));
+    }
+    assert!(waiting.is_empty(), "{waiting:?} are lost");
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(test_support::cases(2000)))]
+
+    #[test]
+    fn each_request_returns_once_across_kills_with_an_inflight_region(
+        config in select(all_configs(4).chain(all_configs(8)).collect::<Vec<_>>()),
+        lives in lives(),
+    ) {
+        check_kills(&config, true, lives);
+    }
+
+    #[test]
+    fn each_request_of_an_ordered_split_queue_returns_once_across_kills(
+        config in select(all_configs(8).take(8).collect::<Vec<_>>()),
+        lives in lives(),
+    ) {
+        check_kills(&config, false, lives);
     }
 }

@@ -1,24 +1,19 @@
-//! Requests that own their memory, under an `AsyncServer`.
+//! Requests that own their memory, under a `Runner`.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::Receiver;
 use std::task::Wake;
 use std::thread;
 
-use proptest::prelude::*;
-use virtqueue::features::{EVENT_IDX, IN_ORDER, RING_PACKED};
-use virtqueue::testing::{self, segment};
+use virtqueue::testing::{self, Forwarder, segment};
 use virtqueue::vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use virtqueue::vm_memory::{
     Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap,
 };
 use virtqueue::{
-    AsyncServer, DeviceQueue, DriverQueue, HostRing, Notify, QueueError, Request, Serve,
-    VirtioDevice,
+    DeviceQueue, DriverQueue, HostRing, KeptRequest, Notify, QueueError, Runner, VirtioDevice,
 };
-
-use crate::common::owner::Owner;
 
 type Map = GuestMemoryMmap<AtomicBitmap>;
 type Memory = GuestMemoryAtomic<Map>;
@@ -36,7 +31,8 @@ struct Setup {
     memory: Memory,
     driver: DriverQueue<HostRing<Arc<Map>>>,
     queue: DeviceQueue<HostRing<Arc<Map>>>,
-    server: AsyncServer<Owner<Memory>, Memory>,
+    server: Runner<Forwarder<Memory>>,
+    requests: Receiver<KeptRequest<Memory>>,
     wakes: Arc<Wakes>,
 }
 
@@ -48,39 +44,37 @@ impl Setup {
     fn new(features: u64) -> Self {
         let (memory, config) = (Memory::new(new_map()), testing::config(features, 8, 0x1000));
         let ring = || HostRing::new(&config, memory.memory().into_inner()).unwrap();
-        let (mut server, wakes) = (
-            AsyncServer::new(Owner(None), &memory),
-            Arc::<Wakes>::default(),
-        );
-        server.set_waker(Arc::clone(&wakes).into());
+        let (device, requests) = Forwarder::new(&memory);
+        let mut server = Runner::new(device, ());
+        let wakes = Arc::<Wakes>::default();
+        server.set_waker(&Arc::clone(&wakes).into());
         let driver = DriverQueue::new(&config, ring(), None).unwrap();
         Self {
             driver,
             queue: DeviceQueue::new(&config, ring()),
             memory,
             server,
+            requests,
             wakes,
         }
     }
 
     fn serve(&mut self) -> Result<Notify, QueueError> {
         self.server
-            .serve(0, &mut self.queue, &*self.memory.memory(), &mut (), 0)
+            .serve(0, &mut self.queue, &*self.memory.memory(), 0)
     }
 
-    fn drain(&mut self) {
-        let _ = self
-            .server
-            .drain(0, &mut self.queue, &*self.memory.memory(), &mut ())
-            .unwrap();
+    fn drain(&mut self) -> Result<Notify, QueueError> {
+        self.server
+            .drain(0, &mut self.queue, &*self.memory.memory(), 0)
     }
 
-    fn pop(&self) -> Option<Request<Memory>> {
-        self.server.device().0.as_ref()?.pop()
+    fn pop(&self) -> Option<KeptRequest<Memory>> {
+        self.requests.try_recv().ok()
     }
 
     /// Sends a request with a header, and with writable buffers that span both regions.
-    fn request(&mut self) -> Request<Memory> {
+    fn request(&mut self) -> KeptRequest<Memory> {
         let writable = [segment(0x7ff0, 0x20), segment(0xc000, 1)];
         self.driver.add(&[segment(0x4000, 16)], &writable).unwrap();
         let _ = self.driver.publish().unwrap();
@@ -153,31 +147,26 @@ fn request_keeps_unplugged_memory_mapped_and_dirties_the_current_map() {
 }
 
 #[test]
-fn batch_wakes_the_transport_once() {
+fn returned_request_wakes_the_transport() {
     let mut setup = Setup::new(0);
-    let requests = [setup.request(), setup.request()];
-    let queue = setup.server.device().0.clone().unwrap();
-    queue.batch(|| {
-        requests.into_iter().for_each(|request| request.complete(1));
-        assert_eq!((setup.take_wakes(), setup.server.wants(&())), (0, 0));
-    });
-    assert_eq!((setup.take_wakes(), setup.server.wants(&())), (1, 1));
+    let request = setup.request();
+    assert_eq!((setup.take_wakes(), setup.server.wants()), (0, 0));
+    request.complete(1);
+    assert_eq!((setup.take_wakes(), setup.server.wants()), (1, 1));
     assert_eq!(setup.serve(), Ok(Notify::Send));
-    assert_eq!((setup.queue.outstanding(), setup.server.wants(&())), (0, 0));
+    assert_eq!((setup.queue.outstanding(), setup.server.wants()), (0, 0));
 }
 
 #[test]
 fn dropped_or_overlong_request_stops_the_queue_after_earlier_completions() {
-    for finish in [drop, |request: Request<Memory>| request.complete(34)] {
+    for finish in [drop, |request: KeptRequest<Memory>| request.complete(34)] {
         let mut setup = Setup::new(0);
         let (good, bad) = (setup.request(), setup.request());
         let head = bad.id();
         good.complete(33);
         finish(bad);
-        assert_eq!(setup.serve(), Ok(Notify::Send));
-        assert_eq!(setup.server.wants(&()), 1);
         assert_eq!(setup.serve(), Err(QueueError::HeadInFlight { head }));
-        assert_eq!(setup.server.wants(&()), 0);
+        assert_eq!(setup.server.wants(), 0);
         assert_eq!(setup.driver.take_used().unwrap().unwrap().written, 33);
         assert_eq!(setup.driver.take_used().unwrap(), None);
     }
@@ -194,13 +183,13 @@ fn reset_lasts_until_cancelled_requests_are_returned() {
         (setup.server.resetting_queues(), setup.take_wakes()),
         (1, 1)
     );
-    second.put_back().unwrap();
+    second.put_back();
     assert_eq!(
         (setup.server.resetting_queues(), setup.take_wakes()),
         (0, 1)
     );
     assert_eq!(
-        (setup.server.wants(&()), setup.driver.take_used().unwrap()),
+        (setup.server.wants(), setup.driver.take_used().unwrap()),
         (0, None)
     );
 }
@@ -210,10 +199,10 @@ fn failed_queue_is_drained_when_the_device_holds_no_request() {
     let mut setup = Setup::new(0);
     let (dropped, slow) = (setup.request(), setup.request());
     drop(dropped);
-    setup.drain();
+    assert!(setup.drain().is_ok());
     assert_eq!(setup.queue.outstanding(), 2);
     slow.complete(1);
-    setup.drain();
+    assert!(setup.drain().is_err());
     assert_eq!(setup.driver.take_used().unwrap().unwrap().written, 1);
     assert_eq!(setup.queue.outstanding(), 0);
     assert!(setup.queue.state().is_err() && setup.serve().is_err());
@@ -241,69 +230,29 @@ fn dropping_the_server_cancels_its_requests() {
 }
 
 #[test]
-fn only_the_newest_request_can_be_put_back() {
+fn requests_that_are_put_back_in_any_order_return_to_the_ring() {
     let mut setup = Setup::new(0);
-    let (first, second) = (setup.request(), setup.request());
-    let (id, first) = (first.id(), first.put_back().unwrap_err());
-    second.put_back().unwrap();
-    first.put_back().unwrap();
-    setup.drain();
-    assert!(setup.pop().is_none());
+    let requests = [setup.request(), setup.request()];
+    let id = requests[0].id();
+    requests.into_iter().for_each(KeptRequest::put_back);
+    assert_eq!(setup.drain(), Ok(Notify::Idle));
     assert_eq!(setup.queue.state().unwrap().next_avail, 0);
     // The driver does not kick again if the VM continues after its snapshot.
-    assert_eq!(setup.server.wants(&()), 1);
+    assert_eq!(setup.server.wants(), 1);
     let _ = setup.serve().unwrap();
     assert_eq!(setup.pop().unwrap().id(), id);
 }
 
-proptest! {
-    /// A step is an action, and a number that selects one of the held requests.
-    #[test]
-    fn each_request_returns_once_across_stops_and_restores(
-        features in prop::sample::select(vec![0, RING_PACKED, IN_ORDER | EVENT_IDX, RING_PACKED | IN_ORDER | EVENT_IDX]),
-        steps in prop::collection::vec((0..12_u8, any::<prop::sample::Index>()), 0..120),
-    ) {
-        let mut setup = Setup::new(features);
-        let (mut held, mut outstanding) = (Vec::<Request<Memory>>::new(), BTreeSet::new());
-        // The length of a request's buffer identifies it, and comes back as the used length.
-        let complete = |request: Request<Memory>| {
-            let length = request.writable_bytes();
-            request.complete(length.try_into().unwrap());
-        };
-        for (length, (action, index)) in (1..).zip(steps) {
-            match action {
-                0..3 if setup.driver.add(&[], &[segment(0x4000, length)]).is_ok() => {
-                    outstanding.insert(length);
-                    let _ = setup.driver.publish().unwrap();
-                }
-                3..5 => _ = setup.serve().unwrap(),
-                5..8 => held.extend(setup.pop()),
-                8..10 if !held.is_empty() => complete(held.swap_remove(index.index(held.len()))),
-                10 if !held.is_empty() => {
-                    let request = held.swap_remove(index.index(held.len()));
-                    held.extend(request.put_back().err());
-                }
-                11 => {
-                    setup.drain();
-                    prop_assert!(setup.pop().is_none());
-                    held.drain(..).for_each(complete);
-                    setup.drain();
-                    let memory = setup.memory.memory().into_inner();
-                    let state = setup.queue.state().unwrap();
-                    setup.queue = state.restore(|config| HostRing::new(config, memory)).unwrap();
-                }
-                _ => {}
-            }
-            while let Some(used) = setup.driver.take_used().unwrap() {
-                prop_assert!(outstanding.remove(&used.written));
-            }
-        }
-        let _ = setup.serve().unwrap();
-        held.into_iter().chain(std::iter::from_fn(|| setup.pop())).for_each(complete);
-        let _ = setup.serve().unwrap();
-        while let Some(used) = setup.driver.take_used().unwrap() {
-            prop_assert!(outstanding.remove(&used.written));
-        }
-        prop_assert!(outstanding.is_empty());
-    }
+#[test]
+fn overtaken_request_that_is_put_back_is_offered_again_or_returned_empty_at_a_stop() {
+    let mut setup = Setup::new(0);
+    let first = setup.request();
+    setup.request().complete(2);
+    first.put_back();
+    let _ = setup.serve().unwrap();
+    setup.pop().unwrap().put_back();
+    let _ = setup.drain().unwrap();
+    let used = crate::common::take_all(&mut setup.driver);
+    assert!(used.iter().map(|(_, written)| *written).eq([2, 0]));
+    assert!(setup.queue.state().is_ok());
 }

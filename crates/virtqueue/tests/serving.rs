@@ -1,21 +1,19 @@
-//! Tests of `QueueServer`, batching, and copying data to and from a chain.
+//! Tests of the library's loop and copying data to and from a chain.
 
 use std::cell::{Cell, RefCell};
 
 use crate::common::{
     BUFFERS, all_configs, basic_config, config, device, driver, memory, segment, take_all,
 };
-use virtqueue::batch::{Batch, BatchPolicy, EveryChains, Window};
 use virtqueue::notify::NotifyCounters;
-use virtqueue::testing::Interleaved;
+use virtqueue::testing::{self, Interleaved};
 use virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtqueue::{DeviceCounters, Layout, Notify, QueueServer, RingFeatures};
+use virtqueue::{DeviceCounters, Layout, Notify, QueueError, RingFeatures};
 use virtqueue::{DeviceQueue, HostRing, Pending};
 
 #[test]
 fn server_handles_late_chains_and_different_queues() {
     let memory = memory();
-    let mut server = QueueServer::default();
     for (layout, buffers, in_order) in [
         (Layout::Split, 1, false),
         (Layout::Split, 8, true),
@@ -36,7 +34,7 @@ fn server_handles_late_chains_and_different_queues() {
             driver.publish().unwrap()
         };
         assert_eq!(submit(), Notify::Send);
-        let served = server.serve(&mut device, |_| {
+        let served = testing::serve(&mut device, |_| {
             assert_ne!(submit(), Notify::Send);
             0
         });
@@ -47,8 +45,7 @@ fn server_handles_late_chains_and_different_queues() {
             (counters.chains, counters.kicks, counters.flushes()),
             (3, 1, 1)
         );
-        let rounds = if layout == Layout::Split { 3 } else { 1 };
-        assert_eq!(counters.kicks_disabled, rounds);
+        assert_eq!(counters.kicks_disabled, 1);
         driver.disable_interrupts().unwrap();
         let counters = *driver.counters();
         assert_eq!((counters.chains, counters.publications), (3, 3));
@@ -88,26 +85,15 @@ fn copies_start_and_end_anywhere_in_a_chain() {
 }
 
 #[test]
-#[should_panic(expected = "at most what is writable")]
 fn served_length_must_fit_the_chain() {
     let memory = memory();
     let config = basic_config(Layout::Split, 1);
     let mut driver = driver(&config, &memory);
-    let (mut device, mut chain) = device(&config, &memory);
-    driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
+    let (mut device, _) = device(&config, &memory);
+    let head = driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
     let _ = driver.publish().unwrap();
-    let _ = device.serve(&mut chain, 1, |_| 5);
-}
-
-#[test]
-fn batch_window_starts_at_first_completion() {
-    let mut batch = Batch::default();
-    assert_eq!(Window(5).deadline(&batch), None);
-    batch.add(3, 10);
-    batch.add(4, 12);
-    assert_eq!((batch.chains, batch.bytes), (2, 7));
-    assert_eq!(Window(5).deadline(&batch), Some(15));
-    assert_eq!(EveryChains(5).deadline(&batch), None);
+    let served = testing::serve(&mut device, |_| 5);
+    assert_eq!(served, Err(QueueError::HeadInFlight { head }));
 }
 
 #[test]
@@ -147,7 +133,7 @@ fn server_loses_no_chain_after_a_stale_kick() {
             let mut queue = DeviceQueue::new(&config, ring);
             let mut run = || {
                 while kicked.take() {
-                    let _ = QueueServer::default().serve(&mut queue, |_| 0).unwrap();
+                    let _ = testing::serve(&mut queue, |_| 0).unwrap();
                 }
                 take_all(&mut driver.borrow_mut()).len()
             };
@@ -176,7 +162,7 @@ fn resume_recovers_a_lost_kick() {
         let mut kicks = 0;
         let ring = |config: &_| HostRing::new(config, &memory);
         let mut queue = state.resume(ring, || kicks += 1).unwrap();
-        let served = QueueServer::default().serve(&mut queue, |_| 0);
+        let served = testing::serve(&mut queue, |_| 0);
         assert_eq!(
             (served, take_all(&mut driver)),
             (Ok(Notify::Send), vec![(id, 0)])
@@ -184,5 +170,25 @@ fn resume_recovers_a_lost_kick() {
         state.config.size = 0;
         assert!(state.resume(ring, || kicks += 1).is_err());
         assert_eq!(kicks, 1);
+    }
+}
+
+#[test]
+fn loop_that_pops_until_none_is_kicked_for_each_later_request() {
+    let memory = memory();
+    for config in all_configs(4) {
+        let mut driver = driver(&config, &memory);
+        let (mut queue, mut chain) = device(&config, &memory);
+        // A packed queue asks for a kick at one descriptor only from now on.
+        assert_eq!(queue.enable_kicks(), Ok(Pending::None));
+        for _ in 0..10 {
+            driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
+            assert_eq!(driver.publish(), Ok(Notify::Send), "{config:?}");
+            while let Some(head) = queue.pop(&mut chain).unwrap() {
+                queue.complete(head, 0).unwrap();
+            }
+            let _ = queue.flush().unwrap();
+            assert_eq!(take_all(&mut driver).len(), 1);
+        }
     }
 }

@@ -46,7 +46,7 @@ impl<R: Ring> Queues for OneAtATime<R> {
         self.deadline.take_if(|at| *at <= now);
         let (served, has_progressed) = observe(&mut self.queue, |queue| {
             queue.disable_kicks()?;
-            queue.serve(&mut Chain::new(queue.config()), 1, |_| 0)?;
+            crate::common::complete_some(queue, &mut Chain::new(queue.config()), 1, |_| 0)?;
             self.has_more = queue.enable_kicks()? == Pending::More;
             Ok(queue.flush()?)
         });

@@ -1,7 +1,8 @@
 //! Tests of each notification suppression mechanism in virtio 1.3.
 
-use crate::common::{BUFFERS, DEVICE_AREA, DRIVER_AREA, config, device, driver, memory, segment};
-use virtqueue::batch::{Batch, EveryChains, Immediate, Window};
+use crate::common::{
+    BUFFERS, DEVICE_AREA, DRIVER_AREA, complete_some, config, device, driver, memory, segment,
+};
 use virtqueue::notify::{NotifyCounters, Suppression};
 use virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtqueue::{Layout, Notify, RingFeatures};
@@ -207,34 +208,6 @@ fn in_order_merges_only_chains_without_writable_buffers() {
 }
 
 #[test]
-fn policies_control_batch_flush() {
-    let memory = memory();
-    let config = config(Layout::Split, 16, FLAGS).activate().unwrap();
-    let mut driver = driver(&config, &memory);
-    let (mut device, mut chain) = device(&config, &memory);
-    for _ in 0..9 {
-        driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
-    }
-    let _ = driver.publish().unwrap();
-    let mut batch = Batch::default();
-    let mut flushed = Vec::new();
-    for now in 0..9_u64 {
-        let head = device.pop(&mut chain).unwrap().unwrap();
-        device.complete(head, 0).unwrap();
-        batch.add(0, now);
-        let notify = match now {
-            0 => batch.flush_if_due(&mut device, &Immediate, now),
-            1..=4 => batch.flush_if_due(&mut device, &EveryChains(2), now),
-            _ => batch.flush_if_due(&mut device, &Window(3), now),
-        };
-        if notify.unwrap() != Notify::Idle {
-            flushed.push(now);
-        }
-    }
-    assert_eq!(flushed, [0, 2, 4, 8]);
-}
-
-#[test]
 fn largest_packed_ring_interrupts_after_wrapping_twice() {
     let memory = memory();
     let mut config = config(Layout::Packed, 0x8000, FLAGS);
@@ -266,7 +239,7 @@ fn deferred_check_ignores_chains_that_are_not_flushed() {
                 driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
             }
             let _ = driver.publish().unwrap();
-            assert_eq!(device.serve(&mut chain, 2, |_| 0), Ok(count));
+            assert_eq!(complete_some(&mut device, &mut chain, 2, |_| 0), Ok(count));
             let _ = driver.enable_interrupts().unwrap();
             assert!(!device.needs_interrupt().unwrap().is_due(), "{config:?}");
             assert_eq!(device.flush_without_interrupt(), Ok(true));
@@ -278,7 +251,7 @@ fn deferred_check_ignores_chains_that_are_not_flushed() {
             // Publish a chain without deciding on its interrupt yet.
             driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
             let _ = driver.publish().unwrap();
-            assert_eq!(device.serve(&mut chain, 2, |_| 0), Ok(1));
+            assert_eq!(complete_some(&mut device, &mut chain, 2, |_| 0), Ok(1));
             assert_eq!(device.flush_without_interrupt(), Ok(true));
             assert!(driver.take_used().unwrap().is_some());
         }
@@ -296,7 +269,7 @@ fn deferred_check_interrupts_after_the_index_has_wrapped() {
         let _ = driver.enable_interrupts().unwrap();
         while driver.add(&[segment(BUFFERS, 1)], &[]).is_ok() {}
         let _ = driver.publish().unwrap();
-        assert_eq!(device.serve(&mut chain, 256, |_| 0), Ok(256));
+        assert_eq!(complete_some(&mut device, &mut chain, 256, |_| 0), Ok(256));
         assert_eq!(device.flush_without_interrupt(), Ok(true));
     }
     assert_eq!(device.needs_interrupt(), Ok(Notify::Send));

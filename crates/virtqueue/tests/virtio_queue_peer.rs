@@ -9,9 +9,7 @@ use proptest::prelude::*;
 use virtio_queue::{Queue, QueueT};
 use virtqueue::internal::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
 use virtqueue::vm_memory::{GuestAddress, GuestMemoryMmap};
-use virtqueue::{
-    Chain, DeviceQueue, DriverQueue, GuestRing, HostRing, Layout, RingFeatures, Segment, testing,
-};
+use virtqueue::{DriverQueue, GuestRing, HostRing, Layout, RingFeatures, Segment, testing};
 
 const SIZE: u16 = 16;
 
@@ -141,40 +139,6 @@ fn queue_state_converts_between_crates() {
         let state = virtio_queue::QueueState::try_from(&ours.state().unwrap()).unwrap();
         theirs = Queue::try_from(state).unwrap();
     }
-}
-
-/// Serves a `virtio_queue::Queue` as a vhost-user backend would.
-#[cfg(feature = "virtio-queue")]
-#[test]
-fn backend_queue_is_served_and_returned() {
-    use virtqueue::{Chain, DeviceQueue, HostRing};
-
-    let memory = memory();
-    let features = RingFeatures {
-        event_idx: true,
-        ..RingFeatures::default()
-    };
-    let config = config(Layout::Split, SIZE, features).activate().unwrap();
-    let mut driver = driver(&config, &memory);
-    let mut theirs = peer(true);
-    let mut ours =
-        DeviceQueue::from_virtio_queue(&theirs, |config| HostRing::new(config, &memory)).unwrap();
-    let mut chain = Chain::new(ours.config());
-    for round in 0..3 {
-        let id = driver.add(&[segment(BUFFERS + round, 1)], &[]).unwrap();
-        let _ = driver.publish().unwrap();
-        let head = ours.pop(&mut chain).unwrap().expect("a chain");
-        assert_eq!(ours.store_position(&mut theirs).unwrap_err().count, 1);
-        ours.complete(head, 0).unwrap();
-        let _ = ours.flush().unwrap();
-        assert_eq!(driver.take_used().unwrap().map(|used| used.id), Some(id));
-    }
-    ours.store_position(&mut theirs).unwrap();
-    assert_eq!((theirs.next_avail(), theirs.next_used()), (3, 3));
-    let id = driver.add(&[segment(BUFFERS, 1)], &[]).unwrap();
-    let _ = driver.publish().unwrap();
-    let next = theirs.pop_descriptor_chain(&memory).expect("a chain");
-    assert_eq!(next.head_index(), id);
 }
 
 /// `GuestRing` and `HostRing` agree even if guest memory has two regions.
@@ -317,49 +281,5 @@ proptest! {
         if let (Some(ours), theirs) = pop_with_both(&memory, 0) {
             prop_assert_eq!(ours, theirs);
         }
-    }
-}
-
-/// Returns a driver, and a `virtio_queue::Queue` for the same ring.
-fn driver_and_peer_queue(
-    memory: &GuestMemoryMmap,
-    features: u64,
-) -> (DriverQueue<HostRing<&GuestMemoryMmap>>, Queue) {
-    let (driver, device) = testing::driver_and_device(memory, features, 8, 0x1000);
-    let state = virtio_queue::QueueState::try_from(&device.state().unwrap()).unwrap();
-    (driver, Queue::try_from(state).unwrap())
-}
-
-#[test]
-fn queue_that_is_not_ready_cannot_be_taken_over() {
-    let memory = memory();
-    let (_, mut stopped) = driver_and_peer_queue(&memory, 0);
-    stopped.set_ready(false);
-    for queue in [stopped, Queue::new(8).unwrap()] {
-        let ring = |config: &_| HostRing::new(config, &memory);
-        assert!(DeviceQueue::from_virtio_queue(&queue, ring).is_err());
-    }
-}
-
-#[test]
-fn position_is_stored_with_chains_in_flight_and_takeovers_add_no_interrupts() {
-    let memory = memory();
-    let (mut driver, mut theirs) = driver_and_peer_queue(&memory, virtqueue::features::EVENT_IDX);
-    for round in 1..=20 {
-        driver.add(&[segment(BUFFERS, 4)], &[]).unwrap();
-        let _ = driver.publish().unwrap();
-        let ring = |config: &_| HostRing::new(config, &memory);
-        let mut ours = DeviceQueue::from_virtio_queue(&theirs, ring).unwrap();
-        let head = ours.pop(&mut Chain::new(ours.config())).unwrap().unwrap();
-        assert!(ours.store_position(&mut theirs).is_err());
-        assert_eq!(
-            (theirs.next_avail(), theirs.next_used()),
-            (round, round - 1)
-        );
-        ours.complete(head, 0).unwrap();
-        assert_eq!(ours.flush().unwrap().is_due(), round == 1);
-        ours.store_position(&mut theirs).unwrap();
-        driver.disable_interrupts().unwrap();
-        driver.take_used().unwrap().unwrap();
     }
 }

@@ -460,17 +460,69 @@ fn requests_return_in_the_order_of_the_ring() {
 }
 
 #[test]
-fn packed_ring_is_refused_until_the_backend_passes_on_the_features() {
-    let mut session = Session::connect(RING_PACKED);
+fn ring_is_refused_until_the_backend_passes_on_the_features() {
+    let mut session = Session::connect(0);
     session.set_regions(1);
-    session.start_ring(0x8000);
+    session.start_ring(0);
     session.vring = session.events.recv().unwrap();
     session.add(0x8000);
     assert!(session.vring.pop().is_none());
     assert_eq!(session.vring.error(), Some(VringError::UnknownFeatures));
     assert_eq!(session.error.read().unwrap(), 1);
-    session.vring.set_features(RING_PACKED);
+    session.vring.set_features(0);
     session.vring.pop().unwrap().complete(1);
+    assert_eq!(session.used_lengths(), [1]);
+}
+
+#[test]
+fn log_that_is_too_small_stops_the_ring_only_during_a_migration() {
+    let mut session = Session::start(0);
+    let log = tempfile::tempfile().unwrap();
+    // This covers the first region.
+    log.set_len(2).unwrap();
+    let region = VhostUserDirtyLogRegion {
+        mmap_size: 2,
+        mmap_offset: 0,
+        mmap_handle: log.as_raw_fd(),
+    };
+    session.front_end.set_log_base(0, Some(region)).unwrap();
+    session.set_regions(2);
+    session.request(0x1_9000).complete(4);
+    session.vring.set_features(VHOST_FEATURES);
+    session.add(0x1_9000);
+    assert!(session.vring.pop().is_none());
+    assert_eq!(session.vring.error(), Some(VringError::LogTooSmall));
+    assert_eq!(session.error.read().unwrap(), 1);
+}
+
+#[test]
+fn handler_with_a_budget_is_called_again() {
+    for features in [0, EVENT_IDX, RING_PACKED] {
+        let mut session = Session::start(features);
+        (0..8).for_each(|_| session.add(0x8000));
+        // Each further event is caused by the previous pop.
+        for _ in 0..8 {
+            while session.events.try_recv().is_ok() {}
+            session.vring.pop().unwrap().complete(1);
+            if session.used_lengths().len() == 1 && session.driver.free() < 8 {
+                session.events.recv().unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn device_runs_on_a_vring_and_its_overtaking_requests_are_not_held_back() {
+    let mut session = Session::start(EVENT_IDX);
+    let memory = Arc::clone(&session.memory);
+    let (mut device, requests) = testing::Forwarder::new(&memory);
+    session.vring.allow_overtaking();
+    (0..2).for_each(|_| session.add(0x8000));
+    Vring::serve(&[session.vring.clone()], EVENT_IDX, &mut device, &mut (), 0);
+    let slow = requests.try_recv().unwrap();
+    requests.try_recv().unwrap().complete(2);
+    assert_eq!(session.used_lengths(), [2]);
+    slow.complete(1);
     assert_eq!(session.used_lengths(), [1]);
 }
 

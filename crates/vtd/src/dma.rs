@@ -40,7 +40,7 @@ pub(crate) const PAGES_MAX: usize = 1 << 14;
 /// - **Draining.** An invalidation completes only after the accesses to its pages that were in
 ///   flight have ended. An access lasts for one call of [`Bytes`](vm_memory::Bytes), or while the
 ///   iterator of `get_slices` exists. Code that keeps slices or pointers for longer needs a
-///   `virtqueue::Request` (with the feature `virtqueue`) or [`begin_access`](Self::begin_access).
+///   `virtqueue::KeptRequest` (with the feature `virtqueue`) or [`begin_access`](Self::begin_access).
 /// - **Hotplug.** The view follows [`SharedUnit::set_memory`].
 pub struct DmaMemory<M> {
     unit: SharedUnit<M>,
@@ -77,7 +77,7 @@ impl<M: GuestMemory> DmaMemory<M> {
     ///
     /// Holding the guard does not block any VMM thread. However, a guest that unmaps any of this
     /// device's buffers spins until the guard is dropped, so do not hold it during host I/O. An
-    /// iterator of `get_slices` and a `virtqueue::Request` hold back only their own pages.
+    /// iterator of `get_slices` and a `virtqueue::KeptRequest` hold back only their own pages.
     ///
     /// ```
     /// use vtd::vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryMmap, Permissions};

@@ -107,7 +107,7 @@ impl<M: GuestMemory> SharedUnit<M> {
     ///
     /// Slices may outlive an access, so a `DmaMemory` keeps each map that it has used until it is
     /// dropped. To free unplugged memory, replace the `DmaMemory` with a new one; a queue takes it
-    /// with `set_ring`. The `DmaMemory` of an `AsyncServer` keeps only the map that it began with.
+    /// with `set_ring`. A device's clone of `DmaMemory` keeps only the map that it began with.
     pub fn set_memory(&self, memory: M) {
         let inner = &mut *self.0.lock();
         inner.memory = memory;

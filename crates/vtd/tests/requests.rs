@@ -1,14 +1,13 @@
 //! Tests an asynchronous virtio device whose requests stay in flight behind the IOMMU.
 
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::Receiver;
 use std::thread;
 
-use virtqueue::testing::{config, make_available, segment, used_elements, write_descriptors};
-use virtqueue::{
-    AsyncServer, DeviceQueue, DriverQueue, GuestRing, Identity, Request, RequestMemory,
-    RequestQueue, Segment, Serve, ServeAsync, VirtioDevice,
+use virtqueue::testing::{
+    Forwarder, config, make_available, segment, used_elements, write_descriptors,
 };
+use virtqueue::{DeviceQueue, DriverQueue, GuestRing, KeptRequest, RequestMemory, Runner, Segment};
 use vtd::format::{self, LARGE_PAGE, READ};
 use vtd::vm_memory::{Bytes, GuestAddress as At, GuestMemory, Permissions};
 use vtd::{DmaMemory, DomainId, Iova, SharedUnit};
@@ -26,47 +25,12 @@ const RING: u64 = 0x8000;
 const VERSION_1: u64 = 1 << 32;
 const INDIRECT_DESC: u64 = 1 << 28;
 
-/// Passes each request to the test, which plays the host's I/O.
-struct Disk(Sender<Request<Dma>>);
-
-impl VirtioDevice for Disk {
-    fn offered(&self) -> u64 {
-        VERSION_1
-    }
-
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
-
-    fn reset(&mut self) {}
-}
-
-impl ServeAsync<Dma> for Disk {
-    fn identity(&self) -> Identity {
-        Identity {
-            device_type: 2,
-            class: [1, 0, 0],
-            queues: 1,
-            queue_size: 8,
-            config_length: 0,
-        }
-    }
-
-    fn notify(&mut self, _: u16, queue: &RequestQueue<Dma>) {
-        while let Some(request) = queue.pop() {
-            self.0.send(request).unwrap();
-        }
-    }
-}
-
 struct Machine {
     vm: Vm,
     driver: DriverQueue<Ring>,
     queue: DeviceQueue<Ring>,
-    server: AsyncServer<Disk, Dma>,
-    requests: Receiver<Request<Dma>>,
+    server: Runner<Forwarder<Dma>>,
+    requests: Receiver<KeptRequest<Dma>>,
 }
 
 impl Machine {
@@ -75,25 +39,23 @@ impl Machine {
         vm.store(PAGE_TABLE + 8 * (RING >> 12), RING | RW);
         let config = config(VERSION_1 | INDIRECT_DESC, 8, RING);
         let ring = || GuestRing::new(&config, Arc::new(vm.dma.clone()));
-        let (sender, requests) = channel();
+        let (device, requests) = Forwarder::new(&vm.dma);
         Self {
             driver: DriverQueue::new(&config, ring(), None).unwrap(),
             queue: DeviceQueue::new(&config, ring()),
-            server: AsyncServer::new(Disk(sender), &vm.dma),
+            server: Runner::new(device, ()),
             requests,
             vm,
         }
     }
 
     fn serve(&mut self) {
-        let served = self
-            .server
-            .serve(0, &mut self.queue, &self.vm.dma, &mut (), 0);
+        let served = self.server.serve(0, &mut self.queue, &self.vm.dma, 0);
         let _ = served.unwrap();
     }
 
     /// Submits a request to fill `buffer`, and resolves its addresses as for `io_uring`.
-    fn start_read(&mut self, buffer: Segment) -> Request<Dma> {
+    fn start_read(&mut self, buffer: Segment) -> KeptRequest<Dma> {
         self.driver.add(&[], &[buffer]).unwrap();
         let _ = self.driver.publish().unwrap();
         self.serve();

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
+use std::process;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -10,12 +11,15 @@ use io_uring::types::{CancelBuilder, Fd, FsyncFlags, TimeoutFlags, Timespec};
 use io_uring::{IoUring, opcode, squeue};
 use slab::Slab;
 use virtio_bindings::virtio_blk::*;
-use virtqueue::vring::{DirtyLog, Vring};
+use virtqueue::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
+use virtqueue::vm_memory::{GuestMemory, GuestMemoryMmap};
+use virtqueue::{Device, Handled, Identity, KeptRequest, Round, VirtioDevice};
 
-type Request = virtqueue::vring::Request<DirtyLog>;
+type Memory = vhost_user::Memory<vhost_user::DirtyLog>;
+type Request = KeptRequest<Memory>;
 
-pub(crate) const QUEUE_SIZE: u16 = 1024;
-pub(crate) const FEATURES: u64 = 1 << VIRTIO_BLK_F_SEG_MAX | 1 << VIRTIO_BLK_F_FLUSH;
+const QUEUE_SIZE: u16 = 1024;
+const CONFIG_BYTES: u16 = 16;
 /// With the header and the status, a request fits into QEMU's default queue of 128 descriptors.
 const SEGMENTS_MAX: u32 = 126;
 const HEADER_BYTES: u64 = 16;
@@ -24,9 +28,8 @@ const NO_REQUEST: u64 = u64::MAX;
 
 pub(crate) struct Disk {
     pub(crate) uring: IoUring,
-    pub(crate) features: u64,
-    /// The ring, which the framework passes only to `handle_event`.
-    pub(crate) vring: Option<Vring<DirtyLog>>,
+    can_flush: bool,
+    memory: Memory,
     image: File,
     sectors: u64,
     /// Each operation's request, which keeps its buffers mapped, and its length in bytes.
@@ -40,8 +43,8 @@ impl Disk {
         let delays = [4, 1, 3, 2].map(|quarters| (max_delay * quarters / 4).into());
         Ok(Self {
             uring: IoUring::new(2 * u32::from(QUEUE_SIZE)).context("io_uring is not available")?,
-            features: 0,
-            vring: None,
+            can_flush: false,
+            memory: Memory::new(GuestMemoryMmap::new()),
             sectors: image.seek(SeekFrom::End(0))? / 512,
             image,
             in_flight: Slab::new(),
@@ -52,24 +55,16 @@ impl Disk {
         })
     }
 
-    /// Returns the start of `struct virtio_blk_config`: `capacity`, `size_max` and `seg_max`.
-    pub(crate) fn config(&self) -> Vec<u8> {
-        [
-            &self.sectors.to_le_bytes()[..],
-            &[0; 4],
-            &SEGMENTS_MAX.to_le_bytes(),
-        ]
-        .concat()
+    pub(crate) fn with_memory(self, memory: &Memory) -> Self {
+        let memory = memory.clone();
+        Self { memory, ..self }
     }
 
     /// Queues the operation of `request`, or completes the request with an error.
-    pub(crate) fn start(&mut self, mut request: Request) -> io::Result<()> {
+    fn start(&mut self, mut request: Request) {
         let (operation, length) = match self.prepare(&mut request) {
             Ok(prepared) => prepared,
-            Err(error) => {
-                complete(request, &Err(error));
-                return Ok(());
-            }
+            Err(error) => return complete(request, &Err(error)),
         };
         let key = self.in_flight.insert((request, length));
         let operation = operation.user_data(key as u64);
@@ -86,17 +81,18 @@ impl Disk {
             // the operation completes.
             unsafe { self.uring.submission().push(&operation) }
         };
-        pushed.map_err(io::Error::other)
+        pushed.expect("the submission queue has room for a whole ring");
     }
 
-    /// Submits the queued operations, waits for `count` completions, and handles all completions.
-    pub(crate) fn submit_and_complete(&mut self, count: usize) -> io::Result<()> {
-        if count > 0 || !self.uring.submission().is_empty() {
-            // A signal ends the wait early, also one that only stops and continues the process.
-            while let Err(error) = self.uring.submit_and_wait(count) {
-                if error.kind() != io::ErrorKind::Interrupted {
-                    return Err(error);
-                }
+    /// Submits the queued operations, and completes the requests whose operations have ended.
+    fn submit_and_complete(&mut self) {
+        while !self.uring.submission().is_empty() {
+            if let Err(error) = self.uring.submit()
+                && error.kind() != io::ErrorKind::Interrupted
+            {
+                // The next daemon repeats the requests, as after a crash.
+                log::error!("io_uring has failed: {error}");
+                process::exit(1);
             }
         }
         for done in self
@@ -104,7 +100,7 @@ impl Disk {
             .completion()
             .filter(|done| done.user_data() != NO_REQUEST)
         {
-            let key = usize::try_from(done.user_data()).map_err(io::Error::other)?;
+            let key = usize::try_from(done.user_data()).expect("it was a key");
             let (request, length) = self.in_flight.remove(key);
             let result = match u64::try_from(done.result()) {
                 Ok(transferred) if transferred == length => Ok(()),
@@ -113,23 +109,6 @@ impl Disk {
             };
             complete(request, &result);
         }
-        Ok(())
-    }
-
-    /// Waits for all operations, and completes their requests.
-    pub(crate) fn finish(&mut self) -> io::Result<()> {
-        // The next daemon repeats cancelled requests, so a late write could undo a newer one.
-        let mut requests = self.in_flight.iter();
-        if !self.in_flight.is_empty() && requests.all(|(_, (request, _))| request.is_cancelled()) {
-            let cancel = opcode::AsyncCancel2::new(CancelBuilder::any()).build();
-            // SAFETY: A cancellation refers to no memory.
-            let pushed = unsafe { self.uring.submission().push(&cancel.user_data(NO_REQUEST)) };
-            pushed.map_err(io::Error::other)?;
-        }
-        while !self.in_flight.is_empty() {
-            self.submit_and_complete(1)?;
-        }
-        Ok(())
     }
 
     /// Returns the operation for `request`, and the number of bytes that it must transfer.
@@ -168,8 +147,7 @@ impl Disk {
             buffers.len().try_into().unwrap_or(u32::MAX),
         );
         // A driver that cannot flush expects a write to be durable when it completes.
-        let can_flush = self.features & 1 << VIRTIO_BLK_F_FLUSH != 0;
-        let flags = if can_flush { 0 } else { libc::RWF_DSYNC };
+        let flags = if self.can_flush { 0 } else { libc::RWF_DSYNC };
         let operation = match kind {
             VIRTIO_BLK_T_IN => opcode::Readv::new(file, list, count)
                 .offset(sector * 512)
@@ -180,6 +158,76 @@ impl Disk {
                 .build(),
         };
         Ok((operation, length))
+    }
+}
+
+impl VirtioDevice for Disk {
+    fn offered(&self) -> u64 {
+        let ring = VERSION_1 | INDIRECT_DESC | EVENT_IDX | RING_PACKED | IN_ORDER;
+        ring | 1 << VIRTIO_BLK_F_SEG_MAX | 1 << VIRTIO_BLK_F_FLUSH
+    }
+
+    fn negotiate(&mut self, features: u64) -> bool {
+        self.can_flush = features & 1 << VIRTIO_BLK_F_FLUSH != 0;
+        true
+    }
+
+    /// The configuration is the start of `struct virtio_blk_config`: `capacity`, `size_max` and
+    /// `seg_max`.
+    fn read_config(&self, offset: u64, data: &mut [u8]) {
+        let config = [
+            &self.sectors.to_le_bytes()[..],
+            &[0; 4],
+            &SEGMENTS_MAX.to_le_bytes(),
+        ];
+        let mut bytes = config
+            .concat()
+            .into_iter()
+            .skip(offset.try_into().unwrap_or(usize::MAX));
+        data.fill_with(|| bytes.next().unwrap_or(0));
+    }
+
+    fn reset(&mut self) {}
+}
+
+impl Device for Disk {
+    fn identity(&self) -> Identity {
+        Identity {
+            device_type: 2,
+            class: [1, 0, 0],
+            queues: 1,
+            queue_size: QUEUE_SIZE,
+            config_length: CONFIG_BYTES,
+        }
+    }
+
+    /// A front end can choose a larger ring than `io_uring` has room for.
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        self.in_flight.len() < QUEUE_SIZE.into()
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: virtqueue::Request<'_, M>,
+        (): &mut (),
+    ) -> Handled {
+        request.keep(&self.memory.clone(), |request| self.start(request))
+    }
+
+    fn end_round(&mut self, _: &Round, (): &mut ()) {
+        self.submit_and_complete();
+    }
+
+    fn stop_queue(&mut self, _: u16, (): &mut ()) {
+        // The next daemon repeats cancelled requests, so a late write could undo a newer one.
+        let mut requests = self.in_flight.iter();
+        if !self.in_flight.is_empty() && requests.all(|(_, (request, _))| request.is_cancelled()) {
+            let cancel = opcode::AsyncCancel2::new(CancelBuilder::any()).build();
+            // SAFETY: A cancellation refers to no memory.
+            let pushed = unsafe { self.uring.submission().push(&cancel.user_data(NO_REQUEST)) };
+            pushed.expect("each round has submitted its operations");
+        }
+        self.submit_and_complete();
     }
 }
 

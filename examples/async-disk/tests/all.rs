@@ -2,6 +2,7 @@
 
 #[path = "common/daemon.rs"]
 mod daemon;
+mod firmware;
 #[path = "common/front_end.rs"]
 mod front_end;
 #[path = "guest/pattern.rs"]

@@ -123,7 +123,6 @@ fn run(mut settings: Settings, seed: u64) {
     ];
     events.sort_by_cached_key(|_| splitmix64(&mut state));
     settings.ring = RINGS[usize::try_from((seed + seed / 4) % 4).unwrap()];
-    let is_split = settings.ring.starts_with("packed=off");
     // QEMU 7.2 hangs when it resumes a VM whose daemon was replaced during the pause.
     let can_reconnect_in_pause = settings.qemu != Path::new(QEMU_7);
     // Each migration changes the speed of the disk, so that every run has a slow and a fast one.
@@ -160,15 +159,12 @@ fn run(mut settings: Settings, seed: u64) {
                 vm.execute("system_reset", &json!({}));
                 boots += 1;
             }
-            // A packed ring with requests in flight cannot be recovered.
-            Event::Kill if is_split => vm.replace_daemon(),
-            Event::Kill | Event::Restart if can_reconnect_in_pause => {
+            Event::Restart if can_reconnect_in_pause => {
                 vm.execute("stop", &json!({}));
                 vm.replace_daemon();
                 vm.execute("cont", &json!({}));
             }
-            Event::Restart if is_split => vm.replace_daemon(),
-            Event::Kill | Event::Restart => {}
+            Event::Kill | Event::Restart => vm.replace_daemon(),
             Event::HotPlug => vm.plug_dimm(),
             Event::Migration => {
                 is_slow = !is_slow;

@@ -1,9 +1,9 @@
 //! Valid and invalid requests from a front end without a guest.
 
 use std::fs;
-use std::io::Read;
-use std::os::unix::net::{UnixListener, UnixStream};
-use std::process::Command;
+use std::os::unix::net::UnixStream;
+use std::panic;
+use std::process::{Command, Stdio};
 
 use virtqueue::vm_memory::{Bytes, GuestAddress};
 
@@ -91,37 +91,27 @@ fn disconnection_cancels_the_requests_in_flight() {
 #[test]
 fn file_at_the_socket_path_is_kept() {
     let image = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&image, [1; 512]).unwrap();
     let output = Command::new(DISK).args([image.path(); 2]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(image.path().is_file());
 }
 
 #[test]
-fn ending_daemon_deletes_its_socket_but_not_a_successors() {
-    let directory = tempfile::tempdir().unwrap();
-    let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
-    fs::write(&image, [1; 4096]).unwrap();
-    for has_successor in [false, true] {
-        let mut daemon = start_listener(Command::new(DISK).args([&socket, &image]), &socket);
-        let mut front_end = FrontEnd::connect(&socket);
-        let _successor = has_successor.then(|| {
-            fs::remove_file(&socket).unwrap();
-            UnixListener::bind(&socket).unwrap()
-        });
-        front_end.connection = None;
-        assert!(daemon.0.wait().unwrap().success());
-        assert_eq!(socket.exists(), has_successor);
-    }
-}
-
-#[test]
-fn second_front_end_is_disconnected() {
+fn second_front_end_and_second_daemon_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
     fs::write(&image, [1; 4096]).unwrap();
     let _daemon = start_listener(Command::new(DISK).args([&socket, &image]), &socket);
     let mut front_end = FrontEnd::connect(&socket);
-    let mut second = UnixStream::connect(&socket).unwrap();
-    assert_eq!(second.read(&mut [0]).unwrap(), 0);
+    assert!(UnixStream::connect(&socket).is_err());
+
+    let mut command = Command::new(DISK);
+    command.args([&socket, &image]).arg("--lock-timeout=0");
+    let mut second = start_listener(command.stderr(Stdio::piped()), &socket);
+    assert!(panic::catch_unwind(|| FrontEnd::connect(&socket)).is_err());
+    assert_eq!(second.0.wait().unwrap().code(), Some(1));
+    let message = std::io::read_to_string(second.0.stderr.take().unwrap()).unwrap();
+    assert!(message.contains("another process uses it"), "{message}");
     assert_eq!(front_end.run(&[(READ, 0, 4096)]), [OK]);
 }

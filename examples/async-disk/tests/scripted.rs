@@ -73,12 +73,7 @@ fn run(order: Order, seed: u64) {
         match event {
             Event::Kill | Event::Restart => {
                 match event {
-                    Event::Restart if features & RING_PACKED == 0 => vmm.disconnect(),
-                    // A packed ring must be stopped before its daemon ends.
-                    _ if features & RING_PACKED != 0 => {
-                        vmm.pause();
-                        vmm.kill_daemon();
-                    }
+                    Event::Restart => vmm.disconnect(),
                     _ => vmm.kill_daemon(),
                 }
                 while vmm.guest.take_used().is_some() {}

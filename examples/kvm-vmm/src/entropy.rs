@@ -9,7 +9,8 @@ use std::thread;
 
 use anyhow::{Context, Result};
 use kvm_host::{PciHostBridge, Ram, SplitIrqchip, VirtioFunction};
-use virtqueue::{AsyncServer, Identity, Request, RequestQueue, ServeAsync, VirtioDevice, features};
+use virtqueue::vm_memory::GuestMemory;
+use virtqueue::{Device, Handled, Identity, KeptRequest, Request, VirtioDevice};
 use vtd::DmaMemory;
 
 const PCI_SLOT: u8 = 6;
@@ -17,10 +18,11 @@ const PCI_SLOT: u8 = 6;
 const REQUEST_BYTES_MAX: u64 = 4096;
 
 type Memory = DmaMemory<Ram>;
-pub(crate) type EntropyFunction = VirtioFunction<AsyncServer<Entropy, Memory>, ()>;
+pub(crate) type EntropyFunction = VirtioFunction<Entropy, ()>;
 
 pub(crate) struct Entropy {
-    worker: Sender<Request<Memory>>,
+    memory: Memory,
+    worker: Sender<KeptRequest<Memory>>,
 }
 
 pub(crate) fn on_pci(irqchip: &SplitIrqchip, pci: &PciHostBridge) -> Result<Arc<EntropyFunction>> {
@@ -28,11 +30,14 @@ pub(crate) fn on_pci(irqchip: &SplitIrqchip, pci: &PciHostBridge) -> Result<Arc<
     let (worker, requests) = mpsc::channel();
     let builder = thread::Builder::new().name("random".into());
     builder.spawn(move || requests.iter().for_each(|request| fill(request, &source)))?;
-    let server = |memory: &_| AsyncServer::new(Entropy { worker }, memory);
+    let device = |memory: &Memory| Entropy {
+        memory: memory.clone(),
+        worker,
+    };
     let function = Arc::new(VirtioFunction::with_dma_memory(
         irqchip,
         PCI_SLOT,
-        server,
+        device,
         (),
     )?);
     pci.insert(function.clone())?;
@@ -40,7 +45,7 @@ pub(crate) fn on_pci(irqchip: &SplitIrqchip, pci: &PciHostBridge) -> Result<Arc<
 }
 
 /// A request whose buffer the IOMMU blocks completes with zero bytes.
-fn fill(request: Request<Memory>, source: &File) {
+fn fill(request: KeptRequest<Memory>, source: &File) {
     let length = request.writable_bytes().min(REQUEST_BYTES_MAX);
     let written = io::copy(&mut source.take(length), &mut request.writer()).unwrap_or(0);
     request.complete(written.try_into().unwrap_or(0));
@@ -48,7 +53,7 @@ fn fill(request: Request<Memory>, source: &File) {
 
 // Resets, pauses and the end of bus mastering need no code here, because each request finishes by
 // itself and the transport waits for it.
-impl ServeAsync<Memory> for Entropy {
+impl Device for Entropy {
     fn identity(&self) -> Identity {
         Identity {
             device_type: 4,
@@ -59,26 +64,16 @@ impl ServeAsync<Memory> for Entropy {
         }
     }
 
-    fn notify(&mut self, _: u16, queue: &RequestQueue<Memory>) {
-        while let Some(request) = queue.pop() {
-            // Without a worker the request is dropped, which asks the driver for a reset.
-            let _ = self.worker.send(request);
-        }
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        // Without a worker the request is dropped, which asks the driver for a reset.
+        request.keep(&self.memory, |request| _ = self.worker.send(request))
     }
 }
 
 impl VirtioDevice for Entropy {
-    fn offered(&self) -> u64 {
-        features::VERSION_1
-    }
-
-    fn negotiate(&mut self, accepted: u64) -> bool {
-        accepted == features::VERSION_1
-    }
-
-    fn read_config(&self, _: u64, data: &mut [u8]) {
-        data.fill(0);
-    }
-
     fn reset(&mut self) {}
 }

@@ -9,14 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, ensure};
 use clap::Args;
 use comfy_table::Table;
-use example_vhost_user::device::{Device, Role};
+use example_vhost_user::device::{Adapter, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Traffic};
-use example_vhost_user::layout::RingKind;
-use example_vhost_user::server::{Server, Waiting};
+use example_vhost_user::layout::{RingKind, Waiting};
 use example_vhost_user::testpmd::{Forward, Peer, Testpmd, socket_path};
-use vhost_user::linux::socket::Socket;
 
-use crate::{OFFERED, WANTED, stay_on};
+use crate::{WANTED, stay_on};
 
 #[derive(Debug, Args)]
 pub(crate) struct Compare {
@@ -162,10 +160,7 @@ fn our_device(kind: RingKind, direction: Direction, packets: u64) -> Result<Run>
     let served = thread::spawn(move || {
         stay_on(Some(OURS))?;
         let (stream, _) = listener.accept()?;
-        let device = Device::new(role, Some(packets));
-        let mut server = Server::new(Socket::new(stream), device, OFFERED, Waiting::Poll);
-        server.run()?;
-        Ok::<_, anyhow::Error>((*server.passed(), server.seconds()))
+        Adapter::new(role, Some(packets)).serve(stream, Waiting::Poll)
     });
     let in_order = true;
     let peer = Peer::VirtioUser { kind, in_order };
@@ -179,15 +174,15 @@ fn our_device(kind: RingKind, direction: Direction, packets: u64) -> Result<Run>
     generator.stop()?;
     let theirs = counted(&mut generator)?;
     drop(generator);
-    let (passed, seconds) = served
+    let summary = served
         .join()
         .map_err(|_| anyhow!("the device panicked"))??;
-    let ours = passed.taken.max(passed.given);
+    let ours = summary.passed.taken.max(summary.passed.given);
     let (sent, received) = match direction {
         Direction::ToDevice => (theirs, ours),
         Direction::ToDriver => (ours, theirs),
     };
-    let mpps = rate(ours, seconds);
+    let mpps = rate(ours, summary.seconds);
     Ok(Run {
         sent,
         received,
@@ -211,7 +206,7 @@ fn our_driver(kind: RingKind, direction: Direction, packets: u64) -> Result<Run>
             size: 256,
             waiting: Waiting::Poll,
         };
-        let socket = Socket::new(UnixStream::connect(&path)?);
+        let socket = UnixStream::connect(&path)?;
         let mut driver = Driver::connect(socket, options)?;
         let begin = Instant::now();
         let moved = driver.run(traffic, packets)?;

@@ -1,24 +1,20 @@
 //! The driver side of two rings, as a vhost-user front end: sends packets, receives packets, or
 //! both.
 
-use std::fs::File;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
-use rustix::io::{read, write};
-use vhost_user::linux::frontend;
-use vhost_user::{Region, Reply, Request};
-use virtqueue::{Config, DriverQueue, HostRing, Notify, Pending, Segment};
-use vm_memory::{Bytes, GuestAddress};
+use vhost_user::front_end::{self, FrontEnd};
+use virtqueue::features::{RING_PACKED, VERSION_1};
+use virtqueue::{Config, Pending, RingFeatures, Segment};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
+use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 
 use crate::frames::{PACKET, number, packet};
-use crate::layout::{RING_PACKED, RingKind, VERSION_1, ring_features};
-use crate::server::Waiting;
-use vhost_user::linux::memory::{Memory, shared};
-use vhost_user::linux::socket::Socket;
+use crate::layout::{self, RingKind, Waiting};
 
 /// Configuration of a driver.
 #[derive(Clone, Copy, Debug)]
@@ -63,8 +59,10 @@ pub struct Moved {
 /// A driver for a device in another process.
 #[derive(Debug)]
 pub struct Driver {
-    socket: Socket,
-    memory: Arc<Memory>,
+    front_end: FrontEnd,
+    /// The interrupts of both rings, and the socket.
+    events: Epoll,
+    memory: Arc<GuestMemoryMmap>,
     rings: [DriverRing; 2],
     waiting: Waiting,
     moved: Moved,
@@ -73,13 +71,11 @@ pub struct Driver {
 
 #[derive(Debug)]
 struct DriverRing {
-    queue: DriverQueue<HostRing<Arc<Memory>>>,
+    shared: front_end::DriverRing,
     /// The position of the buffer with each id.
     buffers: Vec<u16>,
     free: Vec<u16>,
     first: u64,
-    kick: OwnedFd,
-    call: OwnedFd,
 }
 
 impl Driver {
@@ -88,29 +84,36 @@ impl Driver {
     /// # Errors
     ///
     /// If the back end does not support the ring format, or disconnects.
-    pub fn connect(socket: impl Into<Socket>, options: DriverOptions) -> Result<Self> {
-        let mut socket = socket.into();
-        let features = negotiate(&mut socket, options)?;
-        let (memory, file) = shared(2 * RING_SPACE)?;
-        share(&mut socket, &file)?;
-        let [a, b] = [RECEIVE, SEND].map(|index| {
-            let ring = DriverRing::new(index, options, features, &memory)?;
-            ring.start(&mut socket, index)?;
-            Ok(ring)
-        });
-        let rings: Result<_> = a.and_then(|a| Ok([a, b?]));
+    pub fn connect(socket: UnixStream, options: DriverOptions) -> Result<Self> {
+        let required = match options.kind {
+            RingKind::Split => VERSION_1,
+            RingKind::Packed => VERSION_1 | RING_PACKED,
+        };
+        let bytes = usize::try_from(2 * RING_SPACE)?;
+        let mut front_end = FrontEnd::connect(socket, required, options.wanted, bytes)?;
+        let rings = [
+            DriverRing::new(&mut front_end, RECEIVE, options)?,
+            DriverRing::new(&mut front_end, SEND, options)?,
+        ];
+        let events = Epoll::new()?;
+        let calls = rings.iter().map(|ring| ring.shared.call.as_raw_fd());
+        for (index, file) in (0..).zip(calls.chain([front_end.connection.as_raw_fd()])) {
+            events.ctl(
+                ControlOperation::Add,
+                file,
+                EpollEvent::new(EventSet::IN, index),
+            )?;
+        }
         let mut driver = Self {
-            socket,
-            memory,
-            rings: rings?,
+            memory: Arc::clone(&front_end.memory),
+            front_end,
+            events,
+            rings,
             waiting: options.waiting,
             moved: Moved::default(),
             posted: 0,
         };
         driver.offer_buffers()?;
-        for ring in [0, 1] {
-            driver.enable(ring, true)?;
-        }
         Ok(driver)
     }
 
@@ -119,8 +122,8 @@ impl Driver {
     /// # Errors
     ///
     /// If the device has disconnected or reports an error.
-    pub fn enable(&mut self, ring: u32, enabled: bool) -> Result<()> {
-        Ok(frontend::enable_ring(&mut self.socket, ring, enabled)?)
+    pub fn enable(&mut self, ring: usize, enabled: bool) -> Result<()> {
+        Ok(self.front_end.enable(&self.rings[ring].shared, enabled)?)
     }
 
     /// Transfers `count` packets in each direction that `traffic` uses.
@@ -161,15 +164,10 @@ impl Driver {
     /// # Errors
     ///
     /// If the back end has disconnected.
-    pub fn stop(mut self) -> Result<[u32; 2]> {
-        let mut bases = [0; 2];
-        for (ring, base) in (0..).zip(&mut bases) {
-            let reply = self.socket.ask(&Request::VringBase { ring }, &[])?;
-            if let Reply::VringBase { base: at, .. } = reply {
-                *base = at;
-            }
-        }
-        Ok(bases)
+    pub fn stop(mut self) -> Result<[u16; 2]> {
+        let [receive, send] = &mut self.rings;
+        let receive = self.front_end.stop(&mut receive.shared)?;
+        Ok([receive, self.front_end.stop(&mut send.shared)?])
     }
 
     fn send(&mut self, most: u64) -> Result<u64> {
@@ -182,7 +180,7 @@ impl Driver {
             let segment = ring.segment(buffer, PACKET);
             let packet = packet(self.posted);
             self.memory.write_slice(&packet, segment.address)?;
-            let id = ring.queue.add(&[segment], &[])?;
+            let id = ring.shared.queue.add(&[segment], &[])?;
             ring.buffers[usize::from(id)] = buffer;
             self.posted += 1;
             added += 1;
@@ -196,7 +194,7 @@ impl Driver {
     fn take_sent(&mut self) -> Result<u64> {
         let ring = &mut self.rings[SEND];
         let mut taken = 0;
-        while let Some(used) = ring.queue.take_used()? {
+        while let Some(used) = ring.shared.queue.take_used()? {
             ring.free.push(ring.buffers[usize::from(used.id)]);
             taken += 1;
         }
@@ -209,7 +207,7 @@ impl Driver {
         let mut taken = 0;
         let mut bytes = [0; PACKET];
         while taken < BATCH {
-            let Some(used) = ring.queue.take_used()? else {
+            let Some(used) = ring.shared.queue.take_used()? else {
                 break;
             };
             let buffer = ring.buffers[usize::from(used.id)];
@@ -232,45 +230,35 @@ impl Driver {
     fn offer_buffers(&mut self) -> Result<()> {
         let ring = &mut self.rings[RECEIVE];
         while let Some(buffer) = ring.free.pop() {
-            let id = ring.queue.add(&[], &[ring.segment(buffer, BUFFER)])?;
+            let id = ring
+                .shared
+                .queue
+                .add(&[], &[ring.segment(buffer, BUFFER)])?;
             ring.buffers[usize::from(id)] = buffer;
         }
         self.publish(RECEIVE)
     }
 
     fn publish(&mut self, index: usize) -> Result<()> {
-        let ring = &mut self.rings[index];
-        if ring.queue.publish()? == Notify::Send {
-            write(&ring.kick, &1_u64.to_ne_bytes())?;
-            self.moved.kicks += 1;
-        }
+        self.moved.kicks += u64::from(self.rings[index].shared.publish()?);
         Ok(())
     }
 
     /// Waits for an interrupt, unless there is already something to do.
     fn sleep(&mut self) -> Result<()> {
         for ring in &mut self.rings {
-            if ring.queue.enable_interrupts()? == Pending::More {
+            if ring.shared.queue.enable_interrupts()? == Pending::More {
                 return Ok(());
             }
         }
         self.moved.sleeps += 1;
-        let mut fds = vec![PollFd::new(&self.socket, PollFlags::IN)];
-        fds.extend(
-            self.rings
-                .iter()
-                .map(|ring| PollFd::new(&ring.call, PollFlags::IN)),
-        );
-        let patience = Timespec {
-            tv_sec: TIMEOUT,
-            tv_nsec: 0,
-        };
-        let ready = poll(&mut fds, Some(&patience))?;
+        let mut events = [EpollEvent::default(); 3];
+        let ready = self.events.wait(1000 * TIMEOUT, &mut events)?;
         ensure!(ready > 0, "the device did not interrupt in {TIMEOUT} s");
-        ensure!(fds[0].revents().is_empty(), "the back end has disconnected");
-        let rung: Vec<_> = fds[1..].iter().map(|fd| !fd.revents().is_empty()).collect();
-        for (ring, _) in self.rings.iter_mut().zip(rung).filter(|(_, rung)| *rung) {
-            let _ = read(&ring.call, &mut [0; 8])?;
+        for event in &events[..ready] {
+            let ring = self.rings.get_mut(usize::try_from(event.data())?);
+            let ring = &mut ring.context("the back end has disconnected")?.shared;
+            ring.call.read()?;
             ring.queue.disable_interrupts()?;
         }
         Ok(())
@@ -278,12 +266,7 @@ impl Driver {
 }
 
 impl DriverRing {
-    fn new(
-        index: usize,
-        options: DriverOptions,
-        features: u64,
-        memory: &Arc<Memory>,
-    ) -> Result<Self> {
+    fn new(front_end: &mut FrontEnd, index: usize, options: DriverOptions) -> Result<Self> {
         let first = RING_SPACE * index as u64;
         let size = options.size;
         ensure!(size <= SIZE_MAX, "at most {SIZE_MAX} descriptors");
@@ -293,19 +276,15 @@ impl DriverRing {
             descriptors: first,
             driver: first + DRIVER,
             device: first + DEVICE,
-            features: ring_features(features),
+            features: RingFeatures::from_features(front_end.features),
         };
-        let config = config.activate()?;
-        let ring = HostRing::new(&config, Arc::clone(memory))?;
-        let mut queue = DriverQueue::new(&config, ring, None)?;
-        queue.disable_interrupts()?;
+        let mut ring = front_end.add_ring(index, &config.activate()?, None)?;
+        ring.queue.disable_interrupts()?;
         Ok(Self {
-            queue,
+            shared: ring,
             buffers: vec![0; size.into()],
             free: (0..size).rev().collect(),
             first: first + BUFFERS,
-            kick: eventfd(0, EventfdFlags::CLOEXEC)?,
-            call: eventfd(0, EventfdFlags::CLOEXEC)?,
         })
     }
 
@@ -316,47 +295,15 @@ impl DriverRing {
             length: u32::try_from(length).unwrap_or(0),
         }
     }
-
-    fn start(&self, socket: &mut Socket, index: usize) -> Result<()> {
-        let config = self.queue.config().config();
-        let (kick, call) = (self.kick.as_fd(), self.call.as_fd());
-        frontend::start_ring(socket, index.try_into()?, config, USER, kick, call)?;
-        Ok(())
-    }
 }
 
-fn negotiate(socket: &mut Socket, options: DriverOptions) -> Result<u64> {
-    let packed = match options.kind {
-        RingKind::Split => 0,
-        RingKind::Packed => RING_PACKED,
-    };
-    Ok(frontend::negotiate(
-        socket,
-        VERSION_1 | packed,
-        options.wanted,
-    )?)
-}
-
-fn share(socket: &mut Socket, file: &File) -> Result<()> {
-    let region = Region {
-        guest_address: 0,
-        size: 2 * RING_SPACE,
-        user_address: USER,
-        file_offset: 0,
-    };
-    let table = Request::SetMemoryTable(vec![region]);
-    let asked = socket.ask(&table, &[file.as_fd()]);
-    asked.context("sharing memory")?;
-    Ok(())
-}
-
-const RECEIVE: usize = 0;
-const SEND: usize = 1;
+const RECEIVE: usize = layout::RECEIVE as usize;
+const SEND: usize = layout::SEND as usize;
 const BATCH: u64 = 64;
 /// Maximum number of packets in flight in both directions.
 const WINDOW: u64 = 128;
 /// Maximum number of seconds to wait for an interrupt; then the example fails.
-const TIMEOUT: i64 = 20;
+const TIMEOUT: i32 = 20;
 // Offsets in the memory of a ring.
 const SIZE_MAX: u16 = 1024;
 const DRIVER: u64 = 0x8000;
@@ -364,5 +311,3 @@ const DEVICE: u64 = 0x10000;
 const BUFFERS: u64 = 0x20000;
 const BUFFER: usize = 2048;
 const RING_SPACE: u64 = BUFFERS + SIZE_MAX as u64 * BUFFER as u64;
-/// The user addresses that are sent to the device; only rings are addressed by them.
-const USER: u64 = 0x1000_0000_0000;

@@ -1,9 +1,7 @@
-//! The description of a ring that both sides exchange.
+//! What both sides have in common.
 
 use clap::ValueEnum;
 use virtqueue::Layout;
-
-pub use vhost_user::linux::ring::{base, queue_state, ring_features};
 
 /// The ring formats, with their names on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -25,16 +23,20 @@ impl RingKind {
     }
 }
 
-/// Virtio features that both sides support in addition to the ring format.
-pub const VERSION_1: u64 = 1 << 32;
-/// `VIRTIO_F_RING_PACKED`.
-pub const RING_PACKED: u64 = 1 << 34;
-/// `VIRTIO_F_IN_ORDER`.
-pub const IN_ORDER: u64 = 1 << 35;
-/// `VIRTIO_F_INDIRECT_DESC`.
-pub const INDIRECT_DESC: u64 = 1 << 28;
-/// `VIRTIO_F_EVENT_IDX`.
-pub const EVENT_IDX: u64 = 1 << 29;
+/// How a side waits for work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Waiting {
+    /// Polls continuously, with notifications disabled.
+    Poll,
+    /// Sleeps until it is notified.
+    Event,
+}
+
+/// The queue through which the driver receives packets: virtio 1.3, 5.1.2.
+pub const RECEIVE: u16 = 0;
+/// The queue through which the driver sends packets.
+pub const SEND: u16 = 1;
+
 /// `VIRTIO_NET_F_MRG_RXBUF`: a frame may use several buffers. Ours never do, but DPDK's faster code
 /// paths require the feature.
 pub const MRG_RXBUF: u64 = 1 << 15;

@@ -5,5 +5,4 @@ pub mod device;
 pub mod driver;
 pub mod frames;
 pub mod layout;
-pub mod server;
 pub mod testpmd;

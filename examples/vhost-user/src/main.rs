@@ -3,10 +3,8 @@
 
 mod compare;
 
-use std::fs::{self, Metadata};
-use std::io::{ErrorKind, Write, stdout};
-use std::os::unix::fs::FileTypeExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::io::{Write, stdout};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread;
@@ -17,17 +15,14 @@ use clap::{Args, Parser, Subcommand};
 use comfy_table::Table;
 use disk_image::{Access, DiskImage};
 use example_support::program;
-use example_vhost_user::device::{Device, Role};
+use example_vhost_user::device::{Adapter, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Traffic};
-use example_vhost_user::layout::{
-    EVENT_IDX, IN_ORDER, MRG_RXBUF, RING_PACKED, RingKind, VERSION_1,
-};
-use example_vhost_user::server::{Server, Waiting};
+use example_vhost_user::layout::{MRG_RXBUF, RingKind, Waiting};
 use rustix::thread::{CpuSet, sched_setaffinity};
-use vhost_user::linux::served::Served;
-use vhost_user::linux::socket::Socket;
+use vhost_user::{Daemon, Listener};
 use virtio_blk::{BlkConfig, VirtioBlk};
 use virtio_rng::{RngFeatures, VirtioRng};
+use virtqueue::features::IN_ORDER;
 
 fn main() -> ExitCode {
     program::run("vhost-user", |options: Options| match options.command {
@@ -134,11 +129,11 @@ struct Rng {
 
 fn rng(options: &Rng) -> Result<()> {
     let random = |bytes: &mut [u8]| getrandom::fill(bytes).expect("the host has random numbers");
-    let (stream, _) = listen(&options.socket)?.accept()?;
-    let device = VirtioRng::new(RngFeatures::ALL);
-    let mut server = Served::new(Socket::new(stream), device, random);
-    server.run()?;
-    let (counts, passed) = (server.device.counts(), server.passed());
+    let socket = Listener::bind(&options.socket)?.accept()?;
+    let mut daemon = Daemon::new(socket, VirtioRng::new(RngFeatures::ALL), random)?;
+    daemon.run()?;
+    let counts = daemon.with(|device, _| *device.counts());
+    let passed = daemon.counters();
     let mut table = Table::new();
     table.set_header(["requests", "bytes", "failed", "kicks", "interrupts"]);
     let row = [
@@ -146,7 +141,7 @@ fn rng(options: &Rng) -> Result<()> {
         counts.bytes,
         counts.malformed,
         passed.kicks,
-        passed.calls,
+        passed.interrupts,
     ];
     table.add_row(row.map(|count| count.to_string()));
     writeln!(stdout(), "{table}")?;
@@ -160,16 +155,16 @@ fn blk(options: &Blk) -> Result<()> {
         _ => Access::Write,
     };
     let disk = DiskImage::open(&options.disk, access)?;
-    let listener = listen(&options.socket)?;
-    let (stream, _) = listener.accept()?;
+    let socket = Listener::bind(&options.socket)?.accept()?;
     let mut config = BlkConfig::new(disk.sectors());
     config.read_only = options.read_only;
     config.queues = options.queues;
     config.serial.clone_from(&options.serial);
-    let mut server = Served::new(Socket::new(stream), VirtioBlk::new(config), disk);
-    server.run()?;
-    server.behind.flush().context("the disk's last flush")?;
-    let (counts, passed) = (server.device.counts(), server.passed());
+    let mut daemon = Daemon::new(socket, VirtioBlk::new(config), disk)?;
+    daemon.run()?;
+    (daemon.with(|_, disk| disk.flush())).context("the disk's last flush")?;
+    let counts = daemon.with(|device, _| *device.counts());
+    let passed = daemon.counters();
     let failed = counts.refused + counts.unsupported + counts.disk_errors + counts.malformed;
     let mut table = Table::new();
     table.set_header([
@@ -190,7 +185,7 @@ fn blk(options: &Blk) -> Result<()> {
         counts.flushes,
         failed,
         passed.kicks,
-        passed.calls,
+        passed.interrupts,
     ];
     table.add_row(row.map(|count| count.to_string()));
     writeln!(stdout(), "{table}")?;
@@ -199,12 +194,9 @@ fn blk(options: &Blk) -> Result<()> {
 
 fn device(options: &DeviceOptions) -> Result<()> {
     stay_on(options.cpu)?;
-    let listener = listen(&options.socket)?;
-    let (stream, _) = listener.accept()?;
-    let device = Device::new(options.role, options.packets);
-    let mut server = Server::new(Socket::new(stream), device, OFFERED, options.waiting);
-    server.run()?;
-    let passed = server.passed();
+    let socket = Listener::bind(&options.socket)?.accept()?;
+    let summary = Adapter::new(options.role, options.packets).serve(socket, options.waiting)?;
+    let passed = summary.passed;
     let mut table = Table::new();
     table.set_header([
         "taken",
@@ -218,10 +210,10 @@ fn device(options: &DeviceOptions) -> Result<()> {
         passed.taken,
         passed.given,
         passed.dropped,
-        passed.kicks,
-        passed.calls,
+        summary.counters.kicks,
+        summary.counters.interrupts,
     ];
-    let seconds = format!("{:.3}", server.seconds());
+    let seconds = format!("{:.3}", summary.seconds);
     table.add_row(
         counts
             .map(|count| count.to_string())
@@ -234,7 +226,7 @@ fn device(options: &DeviceOptions) -> Result<()> {
 
 fn driver(options: &Drive) -> Result<()> {
     stay_on(options.cpu)?;
-    let socket = Socket::new(connect(&options.socket)?);
+    let socket = connect(&options.socket)?;
     let begin = DriverOptions {
         kind: options.ring,
         wanted: WANTED,
@@ -274,27 +266,6 @@ fn driver(options: &Drive) -> Result<()> {
     Ok(())
 }
 
-/// Listens on `path`. Replaces the socket of a process that has ended, or an empty file such as
-/// `mktemp` makes.
-fn listen(path: &Path) -> Result<UnixListener> {
-    let is_replaceable = |old: Metadata| {
-        let is_empty_file = old.is_file() && old.len() == 0;
-        old.file_type().is_socket() || is_empty_file
-    };
-    ensure!(
-        path.metadata().ok().is_none_or(is_replaceable),
-        "{} exists and is not a socket: choose another path",
-        path.display()
-    );
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(|| format!("removing {}", path.display()));
-        }
-        _ => {}
-    }
-    UnixListener::bind(path).with_context(|| format!("listening at {}", path.display()))
-}
-
 /// Connects, and retries for a while until there is a listener.
 fn connect(path: &Path) -> Result<UnixStream> {
     let begin = Instant::now();
@@ -318,6 +289,5 @@ fn stay_on(cpu: Option<usize>) -> Result<()> {
     sched_setaffinity(None, &set).with_context(|| format!("staying on processor {cpu}"))
 }
 
-const OFFERED: u64 = VERSION_1 | RING_PACKED | IN_ORDER | EVENT_IDX | MRG_RXBUF;
 const WANTED: u64 = IN_ORDER | MRG_RXBUF;
 const TIMEOUT: Duration = Duration::from_secs(10);

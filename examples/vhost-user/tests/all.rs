@@ -4,3 +4,4 @@ mod block;
 mod cli;
 mod dpdk;
 mod pair;
+mod qemu;

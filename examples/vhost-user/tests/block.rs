@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,24 +10,19 @@ use std::sync::Arc;
 use std::thread;
 
 use disk_image::{Access, DiskImage};
-use example_vhost_user::layout::{
-    EVENT_IDX, INDIRECT_DESC, RING_PACKED, RingKind, VERSION_1, ring_features,
-};
-use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use test_support::require;
-use vhost_user::linux::config_space::{CONFIG, GET_CONFIG, Part, SET_CONFIG};
-use vhost_user::linux::memory::{Memory, shared};
-use vhost_user::linux::served::{Notifications, Served};
-use vhost_user::linux::socket::Socket;
-use vhost_user::{Region, Reply, Request, VHOST_USER_F_PROTOCOL_FEATURES, VringAddresses};
+use vhost_user::front_end::{self, DriverRing};
+use vhost_user::vhost::vhost_user::VhostUserFrontend;
+use vhost_user::vhost::vhost_user::message::VhostUserConfigFlags;
+use vhost_user::{Counters, Daemon};
 use virtio_blk::{BlkConfig, BlkCounters, BlkFeatures, VirtioBlk};
 use virtio_rng::{RngFeatures, VirtioRng};
 use virtqueue::driver::IndirectTables;
-use virtqueue::{Config, DriverQueue, HostRing, Segment};
+use virtqueue::features::{EVENT_IDX, INDIRECT_DESC, RING_PACKED, VERSION_1};
+use virtqueue::{Segment, testing};
 use vm_memory::{Bytes, GuestAddress};
 
-const MEMORY: u64 = 1 << 20;
-const USER: u64 = 0x7000_0000_0000;
+const MEMORY: usize = 1 << 20;
 const TABLES: u64 = 0x8000;
 const HEADERS: u64 = 0x1_0000;
 const STATUSES: u64 = 0x2_0000;
@@ -36,97 +31,33 @@ const DEPTH: u64 = 32;
 
 /// A driver with one ring, whose device runs in another thread.
 struct FrontEnd {
-    socket: Socket,
-    memory: Arc<Memory>,
-    queue: DriverQueue<HostRing<Arc<Memory>>>,
-    kick: OwnedFd,
-    call: OwnedFd,
+    inner: front_end::FrontEnd,
+    ring: DriverRing,
 }
 
 impl FrontEnd {
-    /// `wanted` are the device features to enable.
-    fn connect(stream: UnixStream, kind: RingKind, wanted: u64) -> Self {
-        let mut socket = Socket::new(stream);
-        let features = negotiate(&mut socket, kind, wanted);
-        let (memory, file) = shared(MEMORY).unwrap();
-        let region = Region {
-            guest_address: 0,
-            size: MEMORY,
-            user_address: USER,
-            file_offset: 0,
-        };
-        let table = Request::SetMemoryTable(vec![region]);
-        socket.ask(&table, &[file.as_fd()]).unwrap();
-        let config = Config {
-            layout: kind.layout(),
-            size: 64,
-            descriptors: 0x1000,
-            driver: 0x2000,
-            device: 0x3000,
-            features: ring_features(features),
-        };
-        let config = config.activate().unwrap();
-        let ring = HostRing::new(&config, Arc::clone(&memory)).unwrap();
+    fn connect(stream: UnixStream, wanted: u64) -> Self {
+        let features = VERSION_1 | EVENT_IDX | INDIRECT_DESC | wanted;
+        let mut inner = front_end::FrontEnd::connect(stream, features, 0, MEMORY).unwrap();
         let tables = IndirectTables {
             address: TABLES,
             entries: 4,
         };
-        let mut front_end = Self {
-            socket,
-            memory,
-            queue: DriverQueue::new(&config, ring, Some(tables)).unwrap(),
-            kick: eventfd(0, EventfdFlags::CLOEXEC).unwrap(),
-            call: eventfd(0, EventfdFlags::CLOEXEC).unwrap(),
-        };
-        let base = match kind {
-            RingKind::Split => 0,
-            RingKind::Packed => 0x8000_8000,
-        };
-        front_end.start(base);
-        front_end
+        let config = testing::config(features, 64, 0x1000);
+        let ring = inner.add_ring(0, &config, Some(tables)).unwrap();
+        Self { inner, ring }
     }
 
-    fn start(&mut self, base: u32) {
-        let config = self.queue.config().config();
-        let addresses = VringAddresses {
-            ring: 0,
-            flags: 0,
-            descriptors: config.descriptors + USER,
-            device: config.device + USER,
-            driver: config.driver + USER,
-            log: 0,
-        };
-        let (ring, has_fd) = (0, true);
-        let (call, kick) = (self.call.as_fd(), self.kick.as_fd());
-        for (request, descriptors) in [
-            (Request::SetVringSize { ring, size: 64 }, &[][..]),
-            (Request::SetVringBase { ring, base }, &[]),
-            (Request::SetVringAddresses(addresses), &[]),
-            (Request::SetVringCall { ring: 0, has_fd }, &[call]),
-            (Request::SetVringKick { ring: 0, has_fd }, &[kick]),
-            (
-                Request::SetVringEnable {
-                    ring,
-                    enabled: true,
-                },
-                &[],
-            ),
-        ] {
-            self.socket.ask(&request, descriptors).unwrap();
-        }
-    }
-
-    /// The ring's position after it was stopped.
-    fn stop(&mut self) -> u32 {
-        match self.socket.ask(&Request::VringBase { ring: 0 }, &[]) {
-            Ok(Reply::VringBase { base, .. }) => base,
-            other => panic!("{other:?}"),
-        }
+    fn configuration(&mut self, offset: u32, length: u8) -> Vec<u8> {
+        let flags = VhostUserConfigFlags::empty();
+        let zeros = vec![0; length.into()];
+        let reply = (self.inner.connection).get_config(offset, length.into(), flags, &zeros);
+        reply.unwrap().1
     }
 
     /// Sends a batch of requests of 4 KiB each for consecutive sectors, and waits for all of them.
     fn batch(&mut self, kind: u32, first: u64) {
-        let memory = Arc::clone(&self.memory);
+        let memory = Arc::clone(&self.inner.memory);
         for index in 0..DEPTH {
             let at = |base, length, size: u64| Segment {
                 address: GuestAddress(base + index * size),
@@ -139,8 +70,8 @@ impl FrontEnd {
             memory.write_obj(words, header.address).unwrap();
             memory.write_obj(0xff_u8, status.address).unwrap();
             let added = match kind {
-                0 => self.queue.add(&[header], &[page, status]),
-                _ => self.queue.add(&[header, page], &[status]),
+                0 => self.ring.queue.add(&[header], &[page, status]),
+                _ => self.ring.queue.add(&[header, page], &[status]),
             };
             added.unwrap();
         }
@@ -149,82 +80,30 @@ impl FrontEnd {
         let at = GuestAddress(STATUSES);
         memory.read_slice(&mut statuses, at).unwrap();
         assert_eq!(statuses, [0; 32]);
-        let _ = self.queue.enable_interrupts().unwrap();
+        let _ = self.ring.queue.enable_interrupts().unwrap();
     }
 
     /// Kicks the device, and waits for this many chains.
     fn finish(&mut self, count: u64) {
-        if self.queue.publish().unwrap().is_due() {
-            rustix::io::write(&self.kick, &1_u64.to_ne_bytes()).unwrap();
-        }
+        self.ring.publish().unwrap();
         for _ in 0..count {
-            while self.queue.take_used().unwrap().is_none() {
-                self.sleep();
-            }
+            self.ring.wait().unwrap();
         }
     }
-
-    fn sleep(&self) {
-        let patience = Timespec {
-            tv_sec: 20,
-            tv_nsec: 0,
-        };
-        let mut fds = [PollFd::new(&self.call, PollFlags::IN)];
-        let ready = poll(&mut fds, Some(&patience)).unwrap();
-        assert_eq!(ready, 1, "an interrupt");
-        rustix::io::read(&self.call, &mut [0; 8]).unwrap();
-    }
-}
-
-fn ask(socket: &mut Socket, request: &Request) -> u64 {
-    match socket.ask(request, &[]) {
-        Ok(Reply::Number(number)) => number,
-        other => panic!("{other:?}"),
-    }
-}
-
-fn negotiate(socket: &mut Socket, kind: RingKind, wanted: u64) -> u64 {
-    let offered = ask(socket, &Request::Features);
-    let known = ask(socket, &Request::ProtocolFeatures);
-    assert!(known & CONFIG != 0);
-    ask(socket, &Request::SetProtocolFeatures(CONFIG));
-    let packed = match kind {
-        RingKind::Split => 0,
-        RingKind::Packed => RING_PACKED,
-    };
-    let wanted = VERSION_1 | EVENT_IDX | INDIRECT_DESC | packed | wanted;
-    let features = wanted | VHOST_USER_F_PROTOCOL_FEATURES;
-    assert_eq!(offered & features, features);
-    ask(socket, &Request::SetFeatures(features));
-    features
-}
-
-fn configuration(socket: &mut Socket, offset: u32, length: usize) -> Vec<u8> {
-    let bytes = vec![0; length];
-    let asked = Part { offset, bytes }.message(GET_CONFIG, false);
-    socket.send(&asked, &[]).unwrap();
-    let answer = socket.message().unwrap().unwrap();
-    assert_eq!(
-        (answer.header.code, answer.header.is_reply),
-        (GET_CONFIG, true)
-    );
-    let part = Part::decode(&answer.payload).unwrap();
-    assert_eq!(part.offset, offset);
-    part.bytes
 }
 
 /// Serves an image while `test` runs as the front end. Returns the counters.
-fn serve(path: &Path, kind: RingKind, test: impl FnOnce(FrontEnd)) -> (BlkCounters, Notifications) {
+fn serve(path: &Path, format: u64, test: impl FnOnce(FrontEnd)) -> (BlkCounters, Counters) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let disk = DiskImage::open(path, Access::Write).unwrap();
     let device = thread::spawn(move || {
         let device = VirtioBlk::new(BlkConfig::new(disk.sectors()));
-        let mut server = Served::new(Socket::new(theirs), device, disk);
-        server.run().unwrap();
-        (*server.device.counts(), *server.passed())
+        let mut daemon = Daemon::new(theirs, device, disk).unwrap();
+        daemon.run().unwrap();
+        (daemon.with(|device, _| *device.counts()), daemon.counters())
     });
     let wanted = BlkFeatures::FLUSH.with(BlkFeatures::CONFIG_WCE);
-    test(FrontEnd::connect(ours, kind, wanted.0));
+    test(FrontEnd::connect(ours, format | wanted.0));
     device.join().unwrap()
 }
 
@@ -232,19 +111,19 @@ fn serve(path: &Path, kind: RingKind, test: impl FnOnce(FrontEnd)) -> (BlkCounte
 fn a_disk_is_read_and_written_with_few_notifications() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.img");
-    for kind in [RingKind::Split, RingKind::Packed] {
+    for format in [0, RING_PACKED] {
         let bytes: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
         fs::write(&path, &bytes).unwrap();
-        let (counts, passed) = serve(&path, kind, |mut front_end| {
-            let sectors = configuration(&mut front_end.socket, 0, 8);
+        let (counts, passed) = serve(&path, format, |mut front_end| {
+            let sectors = front_end.configuration(0, 8);
             assert_eq!(sectors, 2048_u64.to_le_bytes());
             for round in 0..7 {
                 front_end.batch(0, 256 * round);
                 // The last part of the disk contains a copy of each.
                 front_end.batch(1, 1792);
                 if round == 3 {
-                    let base = front_end.stop();
-                    front_end.start(base);
+                    front_end.inner.stop(&mut front_end.ring).unwrap();
+                    front_end.inner.start(&front_end.ring).unwrap();
                 }
             }
         });
@@ -254,9 +133,9 @@ fn a_disk_is_read_and_written_with_few_notifications() {
         let batches = 14;
         assert_eq!(counts.reads + counts.writes, batches * DEPTH);
         assert_eq!((counts.refused, counts.malformed), (0, 0));
-        // A batch costs at most one kick and one interrupt, and the start interrupts too.
+        // A batch costs at most one kick and one interrupt, and each start may interrupt too.
         assert!(
-            passed.kicks <= batches && passed.calls <= batches + 1,
+            passed.kicks <= batches && passed.interrupts <= batches + 2,
             "{passed:?}"
         );
     }
@@ -267,15 +146,15 @@ fn driver_toggles_write_cache() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.img");
     fs::write(&path, vec![0; 1 << 20]).unwrap();
-    serve(&path, RingKind::Split, |mut front_end| {
-        let socket = &mut front_end.socket;
-        assert_eq!(configuration(socket, 32, 1), [1]);
-        let off = Part {
-            offset: 32,
-            bytes: vec![0],
-        };
-        socket.send(&off.message(SET_CONFIG, false), &[]).unwrap();
-        assert_eq!(configuration(socket, 32, 1), [0]);
+    serve(&path, 0, |mut front_end| {
+        assert_eq!(front_end.configuration(32, 1), [1]);
+        let flags = VhostUserConfigFlags::empty();
+        front_end
+            .inner
+            .connection
+            .set_config(32, flags, &[0])
+            .unwrap();
+        assert_eq!(front_end.configuration(32, 1), [0]);
     });
 }
 
@@ -289,12 +168,12 @@ fn server_also_runs_other_virtio_device() {
             bytes.fill(next);
         };
         let device = VirtioRng::new(RngFeatures::ALL);
-        let mut server = Served::new(Socket::new(theirs), device, count);
-        server.run().unwrap();
-        *server.device.counts()
+        let mut daemon = Daemon::new(theirs, device, count).unwrap();
+        daemon.run().unwrap();
+        daemon.with(|device, _| *device.counts())
     });
-    let mut front_end = FrontEnd::connect(ours, RingKind::Packed, 0);
-    let memory = Arc::clone(&front_end.memory);
+    let mut front_end = FrontEnd::connect(ours, RING_PACKED);
+    let memory = Arc::clone(&front_end.inner.memory);
     // More than the device handles at a time: there is no second kick for the remaining requests.
     let pages = (0..DEPTH).map(|page| PAGES + page * 4096);
     for page in pages.clone() {
@@ -302,7 +181,7 @@ fn server_also_runs_other_virtio_device() {
             address: GuestAddress(page),
             length: 8,
         };
-        front_end.queue.add(&[], &[buffer]).unwrap();
+        front_end.ring.queue.add(&[], &[buffer]).unwrap();
     }
     front_end.finish(DEPTH);
     for (number, page) in (1..).zip(pages) {

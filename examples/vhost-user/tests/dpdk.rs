@@ -3,13 +3,12 @@
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::thread;
 
-use example_vhost_user::device::{Device, Role};
+use example_vhost_user::device::{Adapter, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Traffic};
-use example_vhost_user::layout::{IN_ORDER, MRG_RXBUF, RING_PACKED, RingKind, VERSION_1};
-use example_vhost_user::server::{Server, Waiting};
+use example_vhost_user::layout::{MRG_RXBUF, RingKind, Waiting};
 use example_vhost_user::testpmd::{Forward, Peer, Testpmd, socket_path};
 use test_support::require;
-use vhost_user::linux::socket::Socket;
+use virtqueue::features::IN_ORDER;
 
 const PACKETS: u64 = 50_000;
 
@@ -20,12 +19,10 @@ fn device_beside_virtio_user(role: Role, kind: RingKind, in_order: bool, waiting
     let listener = UnixListener::bind(&path).unwrap();
     let served = thread::spawn(move || {
         let (stream, _) = listener.accept().unwrap();
-        let features = VERSION_1 | RING_PACKED | IN_ORDER | MRG_RXBUF;
-        let limit = Some(PACKETS);
-        let device = Device::new(role, limit);
-        let mut server = Server::new(Socket::new(stream), device, features, waiting);
-        server.run().unwrap();
-        *server.passed()
+        Adapter::new(role, Some(PACKETS))
+            .serve(stream, waiting)
+            .unwrap()
+            .passed
     });
     let forward = match role {
         Role::Sink | Role::Loopback => Forward::Transmit,
@@ -46,7 +43,7 @@ fn device_beside_virtio_user(role: Role, kind: RingKind, in_order: bool, waiting
     let passed = served.join().unwrap();
     match role {
         Role::Source => assert_eq!((counts.received, passed.given), (PACKETS, PACKETS)),
-        // The device reads the message that stops a ring only when the ring is empty.
+        // The daemon empties a transmit ring before it stops it.
         _ => assert_eq!(passed.taken, last.sent),
     }
     assert_eq!(passed.taken_bytes, 64 * passed.taken);
@@ -66,7 +63,7 @@ fn driver_beside_vhost(traffic: Traffic, kind: RingKind, waiting: Waiting) {
     let mut generator = Testpmd::start(Peer::Vhost, forward, &path, 1).unwrap();
     // Once the generator answers, its socket exists.
     generator.counts().unwrap();
-    let socket = Socket::new(UnixStream::connect(&path).unwrap());
+    let socket = UnixStream::connect(&path).unwrap();
     let options = DriverOptions {
         kind,
         wanted: IN_ORDER | MRG_RXBUF,

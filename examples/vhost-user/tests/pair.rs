@@ -3,36 +3,25 @@
 use std::os::unix::net::UnixStream;
 use std::thread;
 
-use example_vhost_user::device::{Device, Passed, Role};
+use example_vhost_user::device::{Adapter, Passed, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Moved, Traffic};
-use example_vhost_user::layout::{EVENT_IDX, IN_ORDER, RING_PACKED, RingKind, VERSION_1};
-use example_vhost_user::server::{Server, Waiting};
-use vhost_user::Request;
-use vhost_user::linux::socket::Socket;
+use example_vhost_user::layout::{RingKind, Waiting};
+use virtqueue::features::{EVENT_IDX, IN_ORDER};
 
 const PACKETS: u64 = 5_000;
 
 /// Transfers packets and stops the rings. Returns the counters of both sides.
 fn session(role: Role, traffic: Traffic, options: DriverOptions) -> (Moved, Passed) {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    let device = thread::spawn(move || {
-        let device = Device::new(role, Some(PACKETS));
-        let features = VERSION_1 | RING_PACKED | IN_ORDER | EVENT_IDX;
-        let mut server = Server::new(Socket::new(theirs), device, features, options.waiting);
-        server.run().unwrap();
-        *server.passed()
-    });
-    let mut socket = Socket::new(ours.try_clone().unwrap());
-    let mut driver = Driver::connect(Socket::new(ours), options).unwrap();
+    let device =
+        thread::spawn(move || Adapter::new(role, Some(PACKETS)).serve(theirs, options.waiting));
+    let mut driver = Driver::connect(ours, options).unwrap();
     let moved = driver.run(traffic, PACKETS).unwrap();
-    // QEMU 7.2 pauses in this order.
-    socket.ask(&Request::SetStatus(0), &[]).unwrap();
-    drop(socket);
     let [_, sent] = driver.stop().unwrap();
     if options.kind == RingKind::Split {
         assert_eq!(u64::from(sent), moved.sent);
     }
-    (moved, device.join().unwrap())
+    (moved, device.join().unwrap().unwrap().passed)
 }
 
 fn every_way(mut check: impl FnMut(DriverOptions)) {
@@ -80,44 +69,14 @@ fn sink_and_source_transfer_all_packets() {
 fn disabled_ring_discards_packets() {
     every_way(|options| {
         let (ours, theirs) = UnixStream::pair().unwrap();
-        let device = thread::spawn(move || {
-            let device = Device::new(Role::Sink, None);
-            let features = VERSION_1 | RING_PACKED | IN_ORDER | EVENT_IDX;
-            let mut server = Server::new(Socket::new(theirs), device, features, options.waiting);
-            server.run().unwrap();
-            *server.passed()
-        });
-        let mut driver = Driver::connect(Socket::new(ours), options).unwrap();
+        let device =
+            thread::spawn(move || Adapter::new(Role::Sink, None).serve(theirs, options.waiting));
+        let mut driver = Driver::connect(ours, options).unwrap();
         driver.enable(1, false).unwrap();
         // More packets than the ring has descriptors, so they must be handled in between.
         let moved = driver.run(Traffic::Transmit, PACKETS).unwrap();
         driver.stop().unwrap();
-        let passed = device.join().unwrap();
-        assert_eq!(
-            (moved.sent, passed.dropped, passed.taken),
-            (PACKETS, PACKETS, 0)
-        );
+        let passed = device.join().unwrap().unwrap().passed;
+        assert_eq!((moved.sent, passed.taken), (PACKETS, 0));
     });
-}
-
-#[test]
-fn unsupported_ring_format_is_rejected() {
-    let (ours, theirs) = UnixStream::pair().unwrap();
-    let device = thread::spawn(move || {
-        let device = Device::new(Role::Sink, None);
-        Server::new(Socket::new(theirs), device, VERSION_1, Waiting::Poll).run()
-    });
-    let options = DriverOptions {
-        kind: RingKind::Packed,
-        wanted: 0,
-        size: 8,
-        waiting: Waiting::Poll,
-    };
-    let refused = Driver::connect(Socket::new(ours), options).unwrap_err();
-    assert!(
-        refused
-            .to_string()
-            .contains("does not support the features 0x400000000")
-    );
-    device.join().unwrap().unwrap();
 }

@@ -155,7 +155,7 @@ fn create_board(
     // The view implements `GuestMemory`, so neither device knows about the IOMMU.
     board.plug(|socket| nic::Nic::new(socket.memory(ram)))?;
     // `VirtioSlot` adds the virtio-pci transport.
-    board.plug(|socket| VirtioSlot::new(rng::Rng::default(), ram, socket))?;
+    board.plug(|socket| VirtioSlot::new(rng::Rng, ram, socket))?;
     board.plug(|_| SerialPort::com2(com2))?;
     Ok(board)
 }

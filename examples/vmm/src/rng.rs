@@ -1,23 +1,21 @@
 //! Implements a new device on `virtqueue`: an entropy source (VIRTIO 1.3, 5.4).
 //!
-//! `virtio-pci` provides the registers and `virtqueue` validates the rings, which leaves feature
-//! negotiation and the handling of one request.
+//! `virtio-pci` provides the registers and `virtqueue` runs the rings, which leaves the handling of
+//! one request.
 
-use pc_chipset::{BusMemory, BusRing, VirtioFunction};
-use virtqueue::{Chain, DeviceQueue, Identity, Notify, QueueError, QueueServer, VirtioDevice};
+use pc_chipset::VirtioFunction;
+use virtqueue::vm_memory::GuestMemory;
+use virtqueue::{Device, Handled, Identity, Request, VirtioDevice};
 
-const VIRTIO_F_VERSION_1: u64 = 1 << 32;
-
-#[derive(Default)]
-pub(crate) struct Rng {
-    server: QueueServer,
-}
+pub(crate) struct Rng;
 
 impl VirtioFunction for Rng {
     fn name(&self) -> &str {
         "virtio-rng"
     }
+}
 
+impl Device for Rng {
     fn identity(&self) -> Identity {
         Identity {
             device_type: 4, // Selects the guest's driver.
@@ -28,42 +26,29 @@ impl VirtioFunction for Rng {
         }
     }
 
-    /// Called when the driver kicks the queue. Returns whether the driver wants an interrupt. For a
-    /// malformed ring it returns an error, and the transport asks the driver to reset the device.
-    fn serve(
-        &mut self,
-        _index: u16,
-        queue: &mut DeviceQueue<BusRing>,
-        memory: &BusMemory,
-        _now: u64,
-    ) -> Result<Notify, QueueError> {
+    fn is_ready(&self, _queue: u16, (): &()) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
         // A request whose buffer the IOMMU blocks completes with zero bytes.
-        self.server
-            .serve(queue, |chain| fill(chain, memory).unwrap_or(0))
+        let written = fill(&request).unwrap_or(0);
+        request.complete(written)
     }
 }
 
-/// Handles one request, and returns the number of bytes written.
-fn fill(chain: &Chain, memory: &BusMemory) -> Option<u32> {
+/// Returns the number of bytes written.
+fn fill<M: GuestMemory + ?Sized>(request: &Request<'_, M>) -> Option<u32> {
     // The guest chooses the request's length, so it must not determine the size of an allocation.
     let mut random = [0; 256];
     getrandom::fill(&mut random).ok()?;
-    chain.write(memory, 0, &random).ok()?.try_into().ok()
+    request
+        .write(request.memory(), 0, &random)
+        .ok()?
+        .try_into()
+        .ok()
 }
 
 impl VirtioDevice for Rng {
-    /// The transport adds `VIRTIO_F_ACCESS_PLATFORM`, without which the driver would pass GPAs.
-    fn offered(&self) -> u64 {
-        VIRTIO_F_VERSION_1
-    }
-
-    fn negotiate(&mut self, features: u64) -> bool {
-        features == VIRTIO_F_VERSION_1
-    }
-
-    fn read_config(&self, _offset: u64, data: &mut [u8]) {
-        data.fill(0);
-    }
-
     fn reset(&mut self) {}
 }

@@ -163,8 +163,6 @@ mod stream_restore;
 #[cfg(feature = "full")]
 mod vfio_user_messages;
 #[cfg(feature = "full")]
-mod vhost_user_messages;
-#[cfg(feature = "full")]
 mod virtio_9p;
 #[cfg(feature = "full")]
 mod virtio_balloon;
@@ -192,9 +190,8 @@ pub use self::{
     migration_frames::migration_frames, pc_devices::pc_devices, pci_bars::pci_bars,
     pci_config::pci_config, raft_node_files::raft_node_files, raft_node_packets::raft_node_packets,
     replay_log::replay_log, saved_machine::saved_machine, shfs_volume::shfs_volume, sriov::sriov,
-    stream_restore::stream_restore, vfio_user_messages::vfio_user_messages,
-    vhost_user_messages::vhost_user_messages, virtio_9p::virtio_9p, virtio_balloon::virtio_balloon,
-    virtio_blk::virtio_blk, virtio_console::virtio_console, virtio_fs::virtio_fs,
-    virtio_gpu::virtio_gpu, virtio_net::virtio_net, virtio_scsi::virtio_scsi,
+    stream_restore::stream_restore, vfio_user_messages::vfio_user_messages, virtio_9p::virtio_9p,
+    virtio_balloon::virtio_balloon, virtio_blk::virtio_blk, virtio_console::virtio_console,
+    virtio_fs::virtio_fs, virtio_gpu::virtio_gpu, virtio_net::virtio_net, virtio_scsi::virtio_scsi,
     virtio_serial::virtio_serial, x86_emulate::x86_emulate,
 };

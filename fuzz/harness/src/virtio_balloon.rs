@@ -1,7 +1,7 @@
 //! The memory balloon under a driver that names any pages.
 
 use ::virtio_balloon::virtqueue::vm_memory::{Bytes, GuestAddress};
-use ::virtio_balloon::virtqueue::{Segment, Serve, testing};
+use ::virtio_balloon::virtqueue::{Segment, testing};
 use ::virtio_balloon::{BalloonFeatures, PAGE, VirtioBalloon};
 use arbitrary::{Result, Unstructured};
 
@@ -52,7 +52,7 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             reached.add("pages released", true);
         };
         let number = u16::try_from(index).expect("five");
-        let _ = balloon.serve(number, &mut queues[index], memory, &mut owner, 0);
+        let _ = queues[index].serve(number, &mut balloon, memory, &mut owner, 0);
         while let Ok(Some(used)) = drivers[index].take_used() {
             assert_eq!((used.id < 8, used.written), (true, 0));
             reached.add("buffer used", true);

@@ -1,9 +1,11 @@
 //! The virtio network device under a driver that writes any packet, header, buffer and command.
 
+use std::collections::VecDeque;
+
 use ::virtio_net::virtqueue::testing::TestRing;
 use ::virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use ::virtio_net::virtqueue::{DeviceQueue, DriverQueue, Notify, QueueError, Segment, testing};
-use ::virtio_net::{Joiner, NetFeatures, Offload, PACKET_MAX, VirtioNet};
+use ::virtio_net::virtqueue::{DriverQueue, Segment, testing};
+use ::virtio_net::{Cable, Joiner, NetFeatures, Offload, PACKET_MAX, VirtioNet};
 use arbitrary::{Result, Unstructured};
 
 use crate::Reached;
@@ -35,7 +37,11 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let bases = (1..=QUEUES).map(|number| 0x1000 * number as u64);
     let ends = bases.map(|base| testing::driver_and_device(memory, net.features().0, 8, base));
     let (mut drivers, mut queues): (Vec<_>, Vec<_>) = ends.unzip();
-    let mut sent = Vec::new();
+    let mut cable = Wire {
+        sent: Vec::new(),
+        waiting: VecDeque::new(),
+        offload: Offload::NONE,
+    };
     while !u.is_empty() {
         let index = u.int_in_range(0..=QUEUES - 1)?;
         if one_in(u, 8)? {
@@ -43,23 +49,18 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         } else {
             add_valid(u, memory, &mut drivers[index], index)?;
         }
-        let pair = u16::try_from(index / 2).expect("few");
-        let queue = &mut queues[index];
-        let _ = match index {
-            4 => net.control(queue, memory),
-            0 | 2 => receive(u, &mut net, pair, queue, memory, &sent)?,
-            _ => {
-                sent.clear();
-                net.transmit_on(pair, queue, memory, &mut |frame| {
-                    assert!(frame.len() <= PACKET_MAX);
-                    if sent.len() < 64 {
-                        sent.push(frame.to_vec());
-                    }
-                })
-            }
+        match index {
+            0 | 2 => cable.fill(u, &net)?,
+            1 | 3 => cable.sent.clear(),
+            _ => {}
+        }
+        let number = match index {
+            4 => net.control_queue(),
+            _ => u16::try_from(index).expect("few"),
         };
-        reached.add("frame sent", !sent.is_empty());
-        reached.add("packet segmented", sent.len() > 1);
+        let _ = queues[index].serve(number, &mut net, memory, &mut cable, 0);
+        reached.add("frame sent", !cable.sent.is_empty());
+        reached.add("packet segmented", cable.sent.len() > 1);
         while let Ok(Some(used)) = drivers[index].take_used() {
             assert!(used.id < 8);
             reached.add(
@@ -74,39 +75,55 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let mut config = vec![0; u.int_in_range(0..=20)?];
         net.read_config(config_offset(u)?, &mut config);
     }
-    for pair in 0..PAIRS {
-        net.put_back_on(pair, &mut queues[usize::from(2 * pair)]);
-    }
-    let state = net.pairs_state().expect("no chain is held");
-    net.restore_pairs(state).expect("its own state");
+    net.restore_pairs(net.pairs_state()).expect("its own state");
     Ok(())
 }
 
-/// Delivers an arbitrary tap frame, or the coalesced `sent` frames, to the receive queue.
-fn receive(
-    u: &mut Unstructured<'_>,
-    net: &mut VirtioNet,
-    pair: u16,
-    queue: &mut DeviceQueue<TestRing<'_>>,
-    memory: &GuestMemoryMmap,
-    sent: &[Vec<u8>],
-) -> Result<std::result::Result<Notify, QueueError>> {
-    let mut joiner = Joiner::default();
-    let frame = vec![u.arbitrary()?; u.int_in_range(0..=3_000)?];
-    let (packet, offload) = if u.arbitrary()? {
-        let joined = joiner.join(sent.iter().map(Vec::as_slice), net.features());
-        assert!(joined.count <= sent.len() && joined.packet.len() <= PACKET_MAX);
-        (joined.packet, joined.offload)
-    } else {
-        (&frame[..], Offload::from_tap(u.arbitrary()?))
-    };
-    assert!(net.pair_for(packet) < net.active_pairs());
-    let received = net.receive_on(pair, queue, memory, packet, offload);
-    if u.ratio(1, 8)? {
-        net.put_back_on(pair, queue);
+struct Wire {
+    sent: Vec<Vec<u8>>,
+    waiting: VecDeque<Vec<u8>>,
+    offload: Offload,
+}
+
+impl Wire {
+    /// Makes an arbitrary tap frame pending, or the frames that were sent last.
+    fn fill(&mut self, u: &mut Unstructured<'_>, net: &VirtioNet) -> Result<()> {
+        let frame = vec![u.arbitrary()?; u.int_in_range(0..=3_000)?];
+        if u.arbitrary()? {
+            let mut joiner = Joiner::default();
+            let joined = joiner.join(self.sent.iter().map(Vec::as_slice), net.features());
+            assert!(joined.count <= self.sent.len() && joined.packet.len() <= PACKET_MAX);
+            self.offload = Offload::NONE;
+            self.waiting = self.sent.clone().into();
+        } else {
+            assert!(net.pair_for(&frame) < net.active_pairs());
+            self.offload = Offload::from_tap(u.arbitrary()?);
+            let _finished = self.offload.finish(&mut frame.clone(), &mut |_| {});
+            self.waiting = [frame].into();
+        }
+        Ok(())
     }
-    let _finished = offload.finish(&mut packet.to_vec(), &mut |_| {});
-    Ok(received.and_then(|_| Ok(net.flush_receive(queue)?)))
+}
+
+impl Cable for Wire {
+    fn send(&mut self, frame: &[u8], _: u64) {
+        assert!(frame.len() <= PACKET_MAX);
+        if self.sent.len() < 64 {
+            self.sent.push(frame.to_vec());
+        }
+    }
+
+    fn waiting(&self) -> &VecDeque<Vec<u8>> {
+        &self.waiting
+    }
+
+    fn offload(&self) -> Offload {
+        self.offload
+    }
+
+    fn forget(&mut self, count: usize) {
+        self.waiting.drain(..count);
+    }
 }
 
 /// Adds a chain that suits queue `index`. Its contents may be damaged.

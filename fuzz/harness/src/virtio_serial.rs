@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use ::virtio_console::virtqueue::vm_memory::{Bytes, GuestAddress};
-use ::virtio_console::virtqueue::{Segment, Serve, VirtioDevice, testing};
+use ::virtio_console::virtqueue::{Device, Segment, VirtioDevice, testing};
 use ::virtio_console::{Port, SerialFeatures, Terminal, VirtioSerial};
 use arbitrary::{Result, Unstructured};
 
@@ -69,8 +69,8 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             .add(&[Segment { address, length: 8 }], &[])
             .expect("there is room");
         let _ = driver.publish().expect("in memory");
-        let _ = device
-            .serve(3, queue, memory, &mut peers, 0)
+        let _ = queue
+            .serve(3, &mut device, memory, &mut peers, 0)
             .expect("a valid chain");
     }
     while !u.is_empty() {
@@ -93,7 +93,7 @@ fn drive(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         peer.typed.extend(u.bytes(length as usize % 5)?);
         [peer.is_there, peer.has_room] = u.arbitrary()?;
         let number = u16::try_from(index).expect("few");
-        let _ = device.serve(number, queue, memory, &mut peers, 0);
+        let _ = queue.serve(number, &mut device, memory, &mut peers, 0);
         while let Ok(Some(used)) = queues[index].0.take_used() {
             assert!(used.id < 8);
             reached.add(

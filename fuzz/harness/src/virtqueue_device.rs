@@ -163,13 +163,12 @@ impl<'m, R: Ring> Side<'m, R> {
         Ok(Some(id))
     }
 
-    fn serve(&mut self) -> (std::result::Result<u16, QueueError>, u64) {
+    fn serve(&mut self) -> (std::result::Result<virtqueue::Notify, QueueError>, u64) {
         let mut bytes = 0;
-        let served = self.queue.serve(&mut self.chain, 7, |chain| {
+        let served = virtqueue::testing::serve(&mut self.queue, |chain| {
             bytes += chain.readable_bytes();
             u32::try_from(chain.writable_bytes()).expect("below 4 GiB")
         });
-        let _ = self.queue.flush();
         (served, bytes)
     }
 

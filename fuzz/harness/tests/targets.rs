@@ -97,7 +97,6 @@ targets! {
     svm: 256,
     two_stages: 384,
     vfio_user_messages: 128,
-    vhost_user_messages: 128,
     virtio_9p: 128,
     virtio_balloon: 128,
     virtio_blk: 64,

@@ -1,9 +1,12 @@
 //! Configuring, starting and serving the queues.
 
+use vm_memory::GuestMemory;
+
 use super::{DRIVER_OK, FEATURES_OK, NEEDS_RESET, QueueBits, QueueSettings, Transport};
+use crate::serving::{Queues, observe, serve_queues};
 use crate::{
-    ActiveConfig, Config, ConfigError, DeviceQueue, Layout, Notify, Ring, RingFeatures,
-    VirtioDevice,
+    ActiveConfig, Config, ConfigError, Device, DeviceQueue, Layout, Notify, Pending, Ring,
+    RingFeatures, Runner, VirtioDevice,
 };
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
@@ -79,6 +82,29 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// this, so that a restored VM continues exactly as the original would have.
     pub fn clear_restored_kicks(&mut self) {
         self.restored = QueueBits::default();
+    }
+
+    /// Runs the rounds that are due, and records the interrupts. `now` is in nanoseconds.
+    ///
+    /// Call this after each write of the driver, after each [wake-up](Runner::set_waker), and at the
+    /// device's [deadline](Device::next_deadline). After [`Pending::More`], call it again soon.
+    pub fn serve<D: Device<B>, B, M: GuestMemory + ?Sized>(
+        &mut self,
+        runner: &mut Runner<D, B>,
+        memory: &M,
+        now: u64,
+    ) -> Pending {
+        let kicked = self.take_kicked();
+        let mut queues = Served {
+            transport: self,
+            runner,
+            memory,
+        };
+        let pending = serve_queues(&mut queues, kicked, now);
+        if runner.device.take_configuration_change() {
+            self.configuration_changed();
+        }
+        pending
     }
 
     /// Returns a running queue, to pass it to the device, unless DMA is blocked. Then call
@@ -183,5 +209,42 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
                 self.fail();
             }
         }
+    }
+}
+
+struct Served<'s, T, D, B, M: ?Sized> {
+    transport: &'s mut T,
+    runner: &'s mut Runner<D, B>,
+    memory: &'s M,
+}
+
+impl<R, F, D, B, M> Queues for Served<'_, Transport<R, F>, D, B, M>
+where
+    R: Ring,
+    F: Fn(&ActiveConfig) -> Result<R, ConfigError>,
+    D: Device<B>,
+    M: GuestMemory + ?Sized,
+{
+    fn count(&self) -> u16 {
+        self.transport.identity.queues
+    }
+
+    fn wants(&self) -> u64 {
+        self.runner.wants()
+    }
+
+    fn next_deadline(&self) -> Option<u64> {
+        self.runner.device.next_deadline()
+    }
+
+    fn serve(&mut self, index: u16, now: u64) -> bool {
+        let Some(queue) = self.transport.queue(index) else {
+            return false;
+        };
+        let (served, has_progressed) = observe(queue, |queue| {
+            self.runner.serve(index, queue, self.memory, now)
+        });
+        self.transport.after(index, served.ok());
+        has_progressed
     }
 }

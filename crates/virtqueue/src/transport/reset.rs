@@ -62,7 +62,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// Confirms the resets that have finished, and returns whether one is still pending.
     ///
     /// A transport calls this at each register access. A VMM calls it after the device's
-    /// [waker](crate::Serve::set_waker) was woken, if it waits for a reset or wants to save.
+    /// [waker](crate::Runner::set_waker) was woken, if it waits for a reset or wants to save.
     pub fn poll_resets(&mut self, device: &(impl VirtioDevice + ?Sized)) -> bool {
         if self.resetting.is_empty() {
             return false;

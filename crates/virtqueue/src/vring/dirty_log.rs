@@ -34,8 +34,9 @@ thread_local! {
 /// The bitmaps that a [`Vring`](super::Vring) accepts: `()` for a backend that cannot migrate, and
 /// [`DirtyLog`].
 pub trait VringBitmap: NewBitmap + Send + Sync + 'static {
-    /// Connects the bitmap of `region` to the front end's log, if there is one.
-    fn connect(region: &GuestRegionMmap<Self>);
+    /// Connects the bitmap of `region` to the front end's log, if there is one. Returns `false`
+    /// if the log is too small for the region.
+    fn connect(region: &GuestRegionMmap<Self>) -> bool;
 
     /// Whether the bitmap can log.
     const CAN_LOG: bool;
@@ -87,30 +88,27 @@ fn replace<B: VringBitmap>(memory: &Memory<B>, map: GuestMemoryMmap<B>) {
 impl VringBitmap for () {
     const CAN_LOG: bool = false;
 
-    fn connect(_: &GuestRegionMmap) {}
+    fn connect(_: &GuestRegionMmap) -> bool {
+        true
+    }
 }
 
 impl VringBitmap for DirtyLog {
     const CAN_LOG: bool = true;
 
-    fn connect(region: &GuestRegionMmap<Self>) {
+    fn connect(region: &GuestRegionMmap<Self>) -> bool {
         let this = &(**region).bitmap().0;
         let mut unconnected = this.unconnected.lock();
-        let Some(log) = unconnected.take() else {
-            return;
+        let Some(log) = unconnected.clone() else {
+            return true;
         };
-        match AtomicBitmapMmap::new(region, log) {
-            Ok(bitmap) => {
-                this.bitmap.replace(bitmap);
-                this.bitmap.mark_dirty(0, usize::MAX);
-            }
-            // The framework does not tell whether the migration has ended.
-            Err(_) => log::warn!(
-                "the dirty log does not cover the memory at {:#x}: if a migration is running, the \
-                 front end must enlarge the log before it adds memory",
-                region.start_addr().0
-            ),
-        }
+        let Ok(bitmap) = AtomicBitmapMmap::new(region, log) else {
+            return false;
+        };
+        *unconnected = None;
+        this.bitmap.replace(bitmap);
+        this.bitmap.mark_dirty(0, usize::MAX);
+        true
     }
 }
 

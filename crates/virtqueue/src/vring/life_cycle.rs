@@ -4,40 +4,47 @@ use std::error::Error;
 use std::fs::File;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend};
 
 use super::dirty_log::remove_placeholder;
 use super::missing_memory::MissingMemory;
 use super::{Map, Memory, VringBitmap, VringError, signal};
+use crate::kept::Returns;
 use crate::recovery::{Tracking, maps_same_bytes};
 use crate::request_memory::mark_dirty;
 use crate::ring::Area;
-use crate::split::{AVAIL_IDX, USED_IDX};
 use crate::state::RestoreError;
 use crate::{
     ActiveConfig, Config, ConfigError, DeviceQueue, HostRing, Layout, Notify, QueueError,
-    QueueState, RequestQueue, Ring, RingFeatures, Segment,
+    QueueState, RingFeatures, Segment,
 };
 
 type Queue<B> = DeviceQueue<HostRing<Map<B>>>;
 
-/// The highest flags of a packed ring's event suppression structures (virtio 1.3, 2.8.10). They lie
-/// where a split ring has its two indexes.
-const PACKED_EVENT_FLAGS_MAX: u16 = 2;
+/// `VHOST_F_LOG_ALL`, which is set during a migration.
+const LOG_ALL: u64 = 1 << 26;
 
 /// The front end's settings and the running queue.
 pub(super) struct LifeCycle<B: VringBitmap> {
-    memory: Memory<B>,
+    pub(super) memory: Memory<B>,
     /// The most recent memory map whose regions have been connected to the dirty log.
-    map: Map<B>,
-    requests: RequestQueue<Memory<B>>,
-    missing_memory: Arc<MissingMemory<B>>,
+    pub(super) map: Map<B>,
+    requests: Arc<Returns>,
+    pub(super) missing_memory: Arc<MissingMemory<B>>,
     config: Config,
     has_addresses: bool,
-    /// Whether the backend has passed on the features.
-    has_features: bool,
+    /// The features, once the backend has passed them on.
+    features: Option<u64>,
+    /// Whether `map` has a region that the dirty log does not cover.
+    is_log_too_small: bool,
+    pub(super) allows_overtaking: bool,
+    /// Whether this ring has stopped at `base`.
+    was_released: bool,
+    /// Whether the ring has kicked itself, and the framework has not read that kick yet.
+    pub(super) is_kick_pending: bool,
+    /// The count of popped chains when the ring has last kicked itself.
+    pub(super) chains_at_kick: Option<u64>,
     /// The position that the front end has sent, or at which the queue has stopped.
     base: u16,
     /// Whether the queue has ended while the device held requests. The ring will yield them again,
@@ -56,7 +63,7 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     ring_error: Option<ConfigError>,
     /// Whether the front end still waits for the answer to its removal of memory.
     pub(super) is_removal_pending: bool,
-    running: Option<Queue<B>>,
+    pub(super) running: Option<Queue<B>>,
     call: Option<File>,
     /// Whether an interrupt was due while there was no eventfd for it.
     is_call_due: bool,
@@ -67,7 +74,7 @@ pub(super) struct LifeCycle<B: VringBitmap> {
 impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn new(
         memory: Memory<B>,
-        requests: RequestQueue<Memory<B>>,
+        requests: Arc<Returns>,
         missing_memory: Arc<MissingMemory<B>>,
         size: u16,
     ) -> Self {
@@ -77,11 +84,7 @@ impl<B: VringBitmap> LifeCycle<B> {
             descriptors: 0,
             driver: 0,
             device: 0,
-            // The framework does not pass this feature on, and `virtio-queue` assumes it too.
-            features: RingFeatures {
-                indirect: true,
-                ..RingFeatures::default()
-            },
+            features: RingFeatures::default(),
         };
         Self {
             map: Arc::default(),
@@ -94,7 +97,12 @@ impl<B: VringBitmap> LifeCycle<B> {
             has_orphans: false,
             is_ready: false,
             is_enabled: false,
-            has_features: false,
+            features: None,
+            is_log_too_small: false,
+            allows_overtaking: false,
+            was_released: false,
+            is_kick_pending: false,
+            chains_at_kick: None,
             is_disconnected: false,
             is_being_stopped: false,
             has_late_requests: false,
@@ -121,7 +129,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     pub(super) fn set_features(&mut self, features: u64) {
-        self.has_features = true;
+        self.features = Some(features);
         (self.error).take_if(|error| *error == VringError::UnknownFeatures);
         self.configure(|config| {
             config.layout = Layout::from_features(features);
@@ -136,6 +144,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     pub(super) fn set_base(&mut self, base: u16) {
+        self.was_released &= base == self.base;
         self.leave_ring();
         self.base = base;
     }
@@ -147,6 +156,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         let released = running.and_then(|queue| queue.release().ok());
         let base = released.unwrap_or_else(|| self.next_avail());
         self.set_base(base);
+        self.was_released |= released.is_some();
         base
     }
 
@@ -163,7 +173,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn disconnect(&mut self) {
         self.is_disconnected = true;
         self.drain();
-        if self.requests.is_draining() {
+        if self.requests.in_flight() > 0 {
             // The device must learn that the ring is stopping.
             self.missing_memory.kick();
         }
@@ -202,9 +212,6 @@ impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn set_ready(&mut self, is_ready: bool) {
         self.is_ready = is_ready;
         self.is_being_stopped = !is_ready;
-        if !is_ready {
-            self.requests.stop();
-        }
     }
 
     /// Returns whether the front end lets the device take requests.
@@ -213,7 +220,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        !self.is_active() || self.has_orphans && self.requests.is_draining()
+        !self.is_active() || self.has_orphans && self.requests.has_cancelled()
     }
 
     /// Returns the address of the device area, once the front end has sent it.
@@ -221,32 +228,28 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.has_addresses.then_some(self.config.device)
     }
 
-    /// Starts the queue if necessary, and makes its chains available. Returns whether any may be.
-    pub(super) fn fill(&mut self) -> bool {
+    /// Starts the queue if necessary. Returns it if the device may take its requests.
+    pub(super) fn prepare_queue(&mut self) -> Option<&mut Queue<B>> {
         if !self.is_active() || !self.has_addresses || self.error.is_some() {
-            return false;
+            return None;
         }
-        self.has_orphans = self.has_orphans && self.requests.is_draining();
+        self.has_orphans = self.has_orphans && self.requests.has_cancelled();
         if self.has_orphans {
-            return false;
+            return None;
         }
         if !self.removed.is_empty() || self.ring_error.is_some() {
             // Completions have waited for the memory to come back.
             self.publish();
         }
         if self.error.is_some() || !self.prepare_access(true) {
-            return false;
+            return None;
         }
         if self.running.is_none() {
             match self.start() {
-                Ok((queue, notify)) => {
-                    if !self.has_features {
-                        log::warn!(
-                            "a vring assumes neither RING_PACKED nor IN_ORDER, because its \
-                             features are unknown: pass them to Vring::set_features"
-                        );
-                    }
+                Ok((mut queue, notify)) => {
+                    queue.attach(&self.requests);
                     self.running = Some(queue);
+                    self.was_released = false;
                     self.missing_memory.note_progress();
                     // A previous daemon may have been killed between a store and its log entry.
                     self.mark_ring_dirty();
@@ -257,44 +260,37 @@ impl<B: VringBitmap> LifeCycle<B> {
                 Err(error) => self.fail(error),
             }
         }
-        let Some(queue) = &mut self.running else {
-            return false;
-        };
-        let filled = self.requests.fill(queue);
-        if filled.is_err()
-            && queue.undo_table_fault_if(|| self.missing_memory.schedule_retry(&self.map))
-        {
-            // The chains before that one can be popped.
-            return true;
-        }
-        filled.unwrap_or_else(|error| {
-            self.fail(error.into());
-            false
-        })
+        self.running.as_mut()
     }
 
     /// Returns the completed requests to the driver, and interrupts it if it has asked for that.
     pub(super) fn publish(&mut self) {
-        if self.has_orphans && !self.requests.is_draining() {
+        if self.has_orphans && !self.requests.has_cancelled() {
             self.missing_memory.kick();
         }
         if self.prepare_access(true)
             && let Some(queue) = &mut self.running
         {
-            let published = self.requests.publish(queue);
-            self.report(published);
+            let mut serving = queue.take_serving();
+            serving.flight.collect(queue);
+            let notify = queue.publish_flight(&mut serving.flight);
+            queue.serving = Some(serving);
+            let has_requests = queue.has_pending;
+            self.report(Ok(notify));
+            if has_requests && notify != Notify::Idle && !self.is_kick_pending {
+                self.kick_if_left_behind(true);
+            }
         }
     }
 
     /// Does one step of a drain. Returns whether the device held no request before it, so that
     /// nothing is left to publish.
     pub(super) fn drain(&mut self) -> bool {
-        self.requests.stop();
-        let is_drained = !self.requests.is_draining();
+        let is_drained = self.requests.in_flight() == 0;
         if self.prepare_access(false)
             && let Some(queue) = &mut self.running
         {
-            let published = self.requests.drain(queue);
+            let published = queue.drain();
             self.report(published);
         }
         is_drained
@@ -311,6 +307,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         let error = match self.missing_memory_error() {
             Some(_) if can_wait && self.missing_memory.schedule_retry(&self.map) => return false,
             Some(error) => error,
+            None if self.misses_writes() => VringError::LogTooSmall,
             None => match self.running.as_ref().map(Queue::check_position) {
                 Some(Err(error)) => error.into(),
                 _ => return true,
@@ -319,6 +316,22 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.leave_ring();
         self.fail(error);
         false
+    }
+
+    /// The framework does not tell when a migration has ended, so its last log outlives it.
+    fn misses_writes(&mut self) -> bool {
+        let is_migrating = self
+            .features
+            .is_some_and(|features| features & LOG_ALL != 0);
+        if is_migrating && self.is_log_too_small {
+            self.connect_log();
+        }
+        is_migrating && self.is_log_too_small
+    }
+
+    fn connect_log(&mut self) {
+        let uncovered = self.map.iter().filter(|region| !B::connect(region));
+        self.is_log_too_small = uncovered.count() > 0;
     }
 
     fn missing_memory_error(&self) -> Option<VringError> {
@@ -342,13 +355,15 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.reset();
     }
 
-    /// Passes the result of a publication on to the driver and the front end.
-    fn report(&mut self, published: Result<Notify, QueueError>) {
+    /// Passes the result of an access to the queue on to the driver and the front end.
+    pub(super) fn report(&mut self, published: Result<Notify, QueueError>) {
         let Some(queue) = &mut self.running else {
             return;
         };
-        let error = published.err().or_else(|| queue.error());
-        if published.is_ok_and(Notify::is_due) {
+        queue.undo_table_fault_if(|| self.missing_memory.schedule_retry(&self.map));
+        let error = queue.error();
+        // A failed round may have published requests.
+        if published.is_err() || published.is_ok_and(Notify::is_due) {
             self.interrupt();
         }
         if let Some(error) = error {
@@ -371,27 +386,17 @@ impl<B: VringBitmap> LifeCycle<B> {
             signalled: None,
             kicks_enabled: true,
         };
-        let config = requested.activate()?;
-        let ring = self.ring(&config).map_err(RestoreError::from)?;
-        if !self.has_features && self.appears_packed(&ring) {
+        if self.features.is_none() {
             return Err(VringError::UnknownFeatures);
         }
-        Ok(DeviceQueue::recover(
-            &config,
-            ring,
-            self.base,
-            Tracking::InOrder,
-        )?)
-    }
-
-    /// The base of a split ring lies between its two indexes, which a packed ring does not have.
-    fn appears_packed(&self, ring: &impl Ring) -> bool {
-        let can_be_flags = |(area, index)| {
-            let word = ring.load_u16(area, index, Ordering::Relaxed);
-            word.is_ok_and(|word| word <= PACKED_EVENT_FLAGS_MAX)
+        let config = requested.activate()?;
+        let ring = self.ring(&config).map_err(RestoreError::from)?;
+        let was_released = self.was_released;
+        let tracking = match self.allows_overtaking {
+            true => Tracking::Untracked { was_released },
+            false => Tracking::InOrder,
         };
-        let indexes = [(Area::Driver, AVAIL_IDX), (Area::Device, USED_IDX)];
-        self.base > PACKED_EVENT_FLAGS_MAX && indexes.into_iter().all(can_be_flags)
+        Ok(DeviceQueue::recover(&config, ring, self.base, tracking)?)
     }
 
     fn ring(&self, config: &ActiveConfig) -> Result<HostRing<Map<B>>, ConfigError> {
@@ -409,12 +414,14 @@ impl<B: VringBitmap> LifeCycle<B> {
             return;
         }
         let earlier = mem::replace(&mut self.map, current.into_inner());
-        let buffers = self.requests.popped_buffers().into_iter();
-        (self.removed).extend(buffers.map(|buffer| (Arc::clone(&earlier), buffer)));
+        let flight = self.running.as_ref().and_then(Queue::flight);
+        let chains = flight.into_iter().flat_map(|flight| flight.keeper.chains());
+        let buffers = chains.flat_map(|chain| chain.readable().iter().chain(chain.writable()));
+        (self.removed).extend(buffers.map(|buffer| (Arc::clone(&earlier), *buffer)));
         self.removed.retain(|(map, buffer)| {
             !maps_same_bytes(&**map, &*self.map, buffer.address, buffer.length.into())
         });
-        self.map.iter().for_each(B::connect);
+        self.connect_log();
         let Some(config) = self.running.as_ref().map(|queue| *queue.config()) else {
             return;
         };
@@ -441,8 +448,8 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     fn reset(&mut self) {
-        self.requests.reset();
         self.running = None;
+        self.chains_at_kick = None;
         // No restart of the ring brings the thread back.
         if self.error.take() == Some(VringError::WorkerEnded) {
             self.fail(VringError::WorkerEnded);
@@ -471,11 +478,5 @@ impl<B: VringBitmap> LifeCycle<B> {
         if let Some(Err(error)) = self.error_eventfd.as_ref().map(signal) {
             log::error!("cannot report the error to the front end: {error}");
         }
-    }
-}
-
-impl<B: VringBitmap> Drop for LifeCycle<B> {
-    fn drop(&mut self) {
-        self.requests.reset();
     }
 }

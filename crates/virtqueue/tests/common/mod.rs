@@ -81,6 +81,22 @@ pub(crate) fn all_configs(size: u16) -> impl Iterator<Item = ActiveConfig> {
     })
 }
 
+/// Pops and completes up to `limit` chains without a flush. Returns their number.
+pub(crate) fn complete_some(
+    device: &mut DeviceQueue<impl virtqueue::Ring>,
+    chain: &mut Chain,
+    limit: u16,
+    mut handle: impl FnMut(&Chain) -> u32,
+) -> Result<u16, virtqueue::QueueError> {
+    for count in 0..limit {
+        let Some(head) = device.pop(chain)? else {
+            return Ok(count);
+        };
+        device.complete(head, handle(chain)).unwrap();
+    }
+    Ok(limit)
+}
+
 /// Takes back all used chains; returns their ids and used lengths.
 pub(crate) fn take_all(driver: &mut DriverQueue<impl virtqueue::Ring>) -> Vec<(u16, u32)> {
     let used = std::iter::from_fn(|| driver.take_used().unwrap());

@@ -1,59 +1,30 @@
-//! An asynchronous device whose requests the test pops and completes.
+//! A device whose requests the test completes.
 
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 
+use virtqueue::testing::Forwarder;
 use virtqueue::vm_memory::GuestMemoryMmap;
-use virtqueue::{
-    AsyncServer, DeviceQueue, Identity, Notify, QueueError, Request, RequestMemory, RequestQueue,
-    Ring, Serve, ServeAsync, VirtioDevice,
-};
-
-/// A device that only keeps its queue.
-pub(crate) struct Owner<M>(pub(crate) Option<RequestQueue<M>>);
-
-impl<M> VirtioDevice for Owner<M> {
-    fn offered(&self) -> u64 {
-        0
-    }
-
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
-
-    fn reset(&mut self) {}
-}
-
-impl<M: RequestMemory> ServeAsync<M> for Owner<M> {
-    fn identity(&self) -> Identity {
-        Identity {
-            device_type: 4,
-            class: [0xff, 0, 0],
-            queues: 1,
-            queue_size: 8,
-            config_length: 0,
-        }
-    }
-
-    fn notify(&mut self, _: u16, queue: &RequestQueue<M>) {
-        self.0 = Some(queue.clone());
-    }
-}
+use virtqueue::{DeviceQueue, KeptRequest, Notify, QueueError, Ring, Runner, VirtioDevice};
 
 type Memory = Arc<GuestMemoryMmap>;
 
-/// The server of an [`Owner`], for a queue with any kind of ring.
+/// Runs a [`Forwarder`] on a queue with any kind of ring.
 pub(crate) struct Requests {
-    server: AsyncServer<Owner<Memory>, Memory>,
+    runner: Runner<Forwarder<Memory>>,
+    requests: Receiver<KeptRequest<Memory>>,
     memory: Memory,
 }
 
 impl Requests {
     pub(crate) fn new(memory: &GuestMemoryMmap) -> Self {
         let memory = Arc::new(memory.clone());
-        let server = AsyncServer::new(Owner(None), &memory);
-        Self { server, memory }
+        let (device, requests) = Forwarder::new(&memory);
+        Self {
+            runner: Runner::new(device, ()),
+            requests,
+            memory,
+        }
     }
 
     /// Hands the available chains to the device, and publishes those that it has completed.
@@ -61,14 +32,14 @@ impl Requests {
         &mut self,
         queue: &mut DeviceQueue<impl Ring>,
     ) -> Result<Notify, QueueError> {
-        self.server.serve(0, queue, &*self.memory, &mut (), 0)
+        self.runner.serve(0, queue, &*self.memory, 0)
     }
 
     pub(crate) fn reset(&mut self) {
-        self.server.reset();
+        self.runner.reset();
     }
 
-    pub(crate) fn pop(&self) -> Option<Request<Memory>> {
-        self.server.device().0.as_ref()?.pop()
+    pub(crate) fn pop(&self) -> Option<KeptRequest<Memory>> {
+        self.requests.try_recv().ok()
     }
 }

@@ -74,7 +74,6 @@ fn request_waits_for_the_part_of_a_split_region_that_holds_its_buffer() {
         for address in [0x8000, HIGH, 0x9000] {
             session.add(address);
         }
-        // This pop has already taken the later chains from the ring.
         let first = session.vring.pop().unwrap();
         session.remove_region(REGION_BYTES);
         session.serve(first, 0x8000);
@@ -204,7 +203,7 @@ fn request_that_is_put_back_for_a_memory_update_is_offered_again() {
     let request = session.request(HIGH);
     session.synchronize();
     while session.events.try_recv().is_ok() {}
-    assert!(request.put_back().is_ok());
+    request.put_back();
     session.vring.drain_removed_memory();
     let request = session.pop_after_event().unwrap();
     session.serve(request, HIGH);

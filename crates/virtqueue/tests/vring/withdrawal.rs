@@ -40,7 +40,7 @@ fn disabling_tells_the_device_and_waits_for_its_requests() {
         let receive_buffer = session.request(0x9000);
         let disabling = session.begin_disabling();
         while !session.events.recv().unwrap().is_stopping() {}
-        receive_buffer.put_back().unwrap();
+        receive_buffer.put_back();
         slow.complete(3);
         disabling.join().unwrap();
         assert_eq!(session.used_lengths(), [3]);

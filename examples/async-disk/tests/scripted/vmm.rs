@@ -11,7 +11,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Command;
 
 use vhost::vhost_user::message::{
-    VhostTransferStateDirection, VhostTransferStatePhase, VhostUserHeaderFlag,
+    VhostTransferStateDirection, VhostTransferStatePhase, VhostUserHeaderFlag, VhostUserInflight,
 };
 use vhost::vhost_user::{
     Frontend, VhostUserFrontend, VhostUserProtocolFeatures, VhostUserVirtioFeatures,
@@ -48,6 +48,7 @@ pub(super) struct Vmm {
     session: Option<(Frontend, Process)>,
     /// The base that the daemon last reported, or the position of a new ring.
     base: u16,
+    inflight: Option<(VhostUserInflight, File)>,
 }
 
 impl Vmm {
@@ -71,6 +72,7 @@ impl Vmm {
             directory,
             session: None,
             base,
+            inflight: None,
         }
     }
 
@@ -120,8 +122,7 @@ impl Vmm {
         self.synchronize();
     }
 
-    /// Returns when the daemon has handled all earlier messages. The reply needs the disk's lock,
-    /// so the daemon has also left the handler that it was in.
+    /// Returns when the daemon has handled all earlier messages.
     pub(super) fn synchronize(&self) {
         self.connection().get_features().unwrap();
     }
@@ -143,17 +144,24 @@ impl Vmm {
                 self.guest.file.read_exact_at(bytes, page * PAGE).unwrap();
             }
         }
-        self.disconnect();
+        self.synchronize();
         assert!(copy == self.memory(), "the destination lacks a write");
 
+        // The source's daemon still runs when the destination's needs the image.
+        let (source, mut daemon) = self.session.take().unwrap();
+        self.inflight = None;
         if self.order == Order::CloudHypervisorWithoutState {
-            return self.start_daemon();
+            self.start_daemon();
+        } else {
+            self.connect();
+            if self.order == Order::CloudHypervisor {
+                self.transfer_state(VhostTransferStateDirection::LOAD);
+            }
+            self.start_ring(self.base);
         }
-        self.connect();
-        if self.order == Order::CloudHypervisor {
-            self.transfer_state(VhostTransferStateDirection::LOAD);
-        }
-        self.start_ring(self.base);
+        self.synchronize();
+        drop(source);
+        assert!(daemon.0.wait().unwrap().success());
     }
 
     pub(super) fn memory(&self) -> Vec<u8> {
@@ -189,6 +197,8 @@ impl Vmm {
         connection.get_features().unwrap();
         let mut protocol =
             VhostUserProtocolFeatures::LOG_SHMFD | VhostUserProtocolFeatures::REPLY_ACK;
+        let has_region = self.order != Order::Firecracker;
+        protocol.set(VhostUserProtocolFeatures::INFLIGHT_SHMFD, has_region);
         protocol.set(
             VhostUserProtocolFeatures::DEVICE_STATE,
             self.order == Order::CloudHypervisor,
@@ -207,11 +217,20 @@ impl Vmm {
     }
 
     /// None of the VMMs kicks the ring afterwards.
-    fn start_ring(&self, base: u16) {
+    fn start_ring(&mut self, base: u16) {
         let mut connection = self.connection();
         let kick = event(&self.guest.kick);
         let call = event(&self.guest.call);
         connection.set_features(self.features).unwrap();
+        if self.order != Order::Firecracker {
+            let (region, file) = self.inflight.get_or_insert_with(|| {
+                let request = VhostUserInflight::new(0, 0, 1, QUEUE_SIZE);
+                connection.get_inflight_fd(&request).unwrap()
+            });
+            connection
+                .set_inflight_fd(region, file.as_raw_fd())
+                .unwrap();
+        }
         self.send_memory_table();
         connection.set_vring_num(0, QUEUE_SIZE).unwrap();
         if self.order == Order::Qemu {
@@ -229,12 +248,7 @@ impl Vmm {
     }
 
     fn stop_ring(&mut self) {
-        self.base = self
-            .connection()
-            .get_vring_base(0)
-            .unwrap()
-            .try_into()
-            .unwrap();
+        self.base = (self.connection().get_vring_base(0).unwrap() & 0xffff) as u16;
     }
 
     fn send_memory_table(&self) {

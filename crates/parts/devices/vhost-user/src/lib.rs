@@ -1,20 +1,23 @@
-#![cfg_attr(all(feature = "linux", target_os = "linux"), doc = include_str!("../README.md"))]
-#![cfg_attr(
-    not(all(feature = "linux", target_os = "linux")),
-    doc = "The messages of vhost-user. The manual, README.md, is here with the feature `linux`."
-)]
+#![doc = include_str!("../README.md")]
+#![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
-mod backend;
-mod features;
-mod header;
-#[cfg(all(feature = "linux", target_os = "linux"))]
-pub mod linux;
-mod message;
-mod region;
+mod daemon;
+mod dirty_log;
+mod error;
+mod events;
+pub mod front_end;
+mod inflight;
+mod listener;
+mod memory;
+mod messages;
+mod ring;
+mod session;
 
-pub use backend::{Answer, Backend, Effect, Outcome, RingSetup, SessionError};
-pub use features::{ProtocolFeatures, VHOST_USER_F_PROTOCOL_FEATURES};
-pub use header::{Header, HeaderError, PAYLOAD_MAX};
-pub use message::{Code, MessageError, Reply, Request, VringAddresses};
-pub use region::{REGIONS_MAX, Region, RegionError, Regions};
+pub use daemon::Daemon;
+pub use dirty_log::DirtyLog;
+pub use error::Error;
+pub use listener::Listener;
+pub use memory::Memory;
+pub use ring::Counters;
+pub use vhost;

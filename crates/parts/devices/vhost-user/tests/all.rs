@@ -1,10 +1,5 @@
-//! All tests in one program, so that shared code is compiled once.
+//! The crate's tests, as one program.
+#![cfg(target_os = "linux")]
 
-#[cfg(target_os = "linux")]
+mod daemon;
 mod dpdk;
-#[cfg(target_os = "linux")]
-mod linux;
-mod messages;
-#[cfg(target_os = "linux")]
-mod serving;
-mod session;

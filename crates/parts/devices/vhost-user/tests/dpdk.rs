@@ -7,8 +7,7 @@ use std::process::{Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use test_support::require;
-use vhost_user::linux::served::Served;
-use vhost_user::linux::socket::Socket;
+use vhost_user::Daemon;
 use virtio_net::{Cable, NetFeatures, VirtioNet};
 
 /// Enough frames to wrap both rings of 256 descriptors several times.
@@ -132,16 +131,17 @@ fn exchange_frames(optional: NetFeatures, is_vectorized: bool) {
     };
     let offered = NetFeatures::VERSION_1.with(optional);
     let net = VirtioNet::new([2, 0, 0, 0, 0, 1], offered);
-    let mut served = Served::new(Socket::new(listener.accept().unwrap().0), net, verifier);
-    while served.behind.returned < FRAMES {
-        let returned = served.behind.returned;
-        assert!(served.poll(&[]).unwrap(), "only {returned} frames returned");
+    let mut daemon = Daemon::new(listener.accept().unwrap().0, net, verifier).unwrap();
+    while let returned @ ..FRAMES = daemon.with(|_, verifier| verifier.returned) {
+        assert!(daemon.step().unwrap(), "only {returned} frames returned");
     }
     // DPDK 22.11 polls, and does not accept `EVENT_IDX`.
-    let accepted = served.device.features().without(NetFeatures::EVENT_IDX);
+    let accepted = daemon
+        .with(|net, _| net.features())
+        .without(NetFeatures::EVENT_IDX);
     assert_eq!(accepted, offered.without(NetFeatures::EVENT_IDX));
     drop(testpmd.stdin.take());
-    served.run().unwrap();
+    daemon.run().unwrap();
     testpmd.wait().unwrap();
 }
 

@@ -2,7 +2,7 @@
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
+use virtqueue::{Chain, DeviceQueue, Notify, QueueError, Ring};
 
 use crate::features::P9Features;
 
@@ -27,7 +27,6 @@ pub struct Virtio9p {
     /// Whether the server has not been told of a reset yet.
     pub(crate) reset_pending: bool,
     /// Scratch space, reused to avoid allocations.
-    chain: Option<Chain>,
     request: Vec<u8>,
     reply: Vec<u8>,
     counts: P9Counters,
@@ -76,7 +75,6 @@ impl Virtio9p {
             features: Negotiated::new(offered.known()),
             pending: false,
             reset_pending: false,
-            chain: None,
             request: Vec::new(),
             reply: Vec::new(),
             counts: P9Counters::default(),
@@ -107,7 +105,6 @@ impl Virtio9p {
         self.features.reset();
         self.pending = false;
         self.reset_pending = true;
-        self.chain = None;
     }
 
     /// Length of the configuration in bytes: the tag, preceded by its length.
@@ -155,32 +152,15 @@ impl Virtio9p {
         memory: &M,
         server: &mut dyn Server,
     ) -> Result<Notify, QueueError> {
-        if std::mem::take(&mut self.reset_pending) {
-            server.reset();
-        }
-        let mut chain = self
-            .chain
-            .take()
-            .unwrap_or_else(|| Chain::new(queue.config()));
-        // Process at most one ring size of requests, so that a driver that keeps adding requests
-        // cannot keep the device in this loop.
-        let limit = queue.config().config().size;
-        queue.disable_kicks()?;
-        let served = queue.serve(&mut chain, limit, |chain| {
-            self.handle_request(chain, memory, server)
-        });
-        self.chain = Some(chain);
-        served?;
-        self.pending = queue.enable_kicks()? == Pending::More;
-        Ok(queue.flush()?)
+        queue.serve(0, self, memory, server, 0)
     }
 
     /// Processes one request; returns the number of reply bytes written.
-    fn handle_request<M: GuestMemory + ?Sized>(
+    pub(crate) fn handle_request<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
-        server: &mut dyn Server,
+        server: &mut (impl Server + ?Sized),
     ) -> u32 {
         self.reply.clear();
         if self.take_request(chain, memory) {

@@ -1,7 +1,7 @@
 //! Implements the traits through which virtio transports use the device.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use crate::device::{Server, Virtio9p};
 use crate::features::P9Features;
@@ -28,7 +28,7 @@ impl VirtioDevice for Virtio9p {
     }
 }
 
-impl<S: Server> Serve<S> for Virtio9p {
+impl<S: Server + ?Sized> Device<S> for Virtio9p {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -40,15 +40,27 @@ impl<S: Server> Serve<S> for Virtio9p {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn is_ready(&self, _: u16, _: &S) -> bool {
+        true
+    }
+
+    fn begin_round(&mut self, _: &mut Round, server: &mut S) {
+        if std::mem::take(&mut self.reset_pending) {
+            server.reset();
+        }
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         server: &mut S,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        self.serve(queue, memory, server)
+    ) -> Handled {
+        let written = self.handle_request(&request, request.memory(), server);
+        request.complete(written)
+    }
+
+    fn end_round(&mut self, round: &Round, _: &mut S) {
+        self.pending = round.has_requests_left();
     }
 
     fn wants(&self, _: &S) -> u64 {

@@ -2,7 +2,7 @@
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, QueueServer, Ring, UsedError};
+use virtqueue::{Chain, DeviceQueue, Handled, Notify, QueueError, Request, Ring};
 
 use crate::features::BalloonFeatures;
 use crate::pages::{MemoryOwner, PAGE, PageNumbers, contiguous_ranges, whole_pages};
@@ -24,9 +24,7 @@ pub struct VirtioBalloon {
     pub(crate) changed: bool,
     counts: BalloonCounters,
     /// Scratch space, reused to avoid allocations.
-    server: QueueServer,
     numbers: PageNumbers,
-    chain: Option<Chain>,
 }
 
 /// The guest's latest statistics, and the state of the buffer that carries them.
@@ -89,9 +87,7 @@ impl VirtioBalloon {
             figures: Figures::default(),
             changed: false,
             counts: BalloonCounters::default(),
-            server: QueueServer::default(),
             numbers: PageNumbers::default(),
-            chain: None,
         }
     }
 
@@ -212,88 +208,53 @@ impl VirtioBalloon {
         memory: &M,
         owner: &mut (impl MemoryOwner + ?Sized),
     ) -> Result<Notify, QueueError> {
-        let (numbers, counts) = (&mut self.numbers, &mut self.counts);
-        self.server.serve(queue, |chain| {
-            let named = numbers.read_from_chain(chain, memory);
-            let mut left = named.map_or(1, <[u32]>::len) as u64;
-            for (start, length) in contiguous_ranges(named.unwrap_or_default(), memory) {
-                owner.give_back(start, length);
-                counts.inflated += length / PAGE;
-                left -= length / PAGE;
-            }
-            counts.malformed += u64::from(left > 0);
-            0
-        })
+        queue.serve(0, self, memory, owner, 0)
+    }
+
+    pub(crate) fn take_inflated<M: GuestMemory + ?Sized>(
+        &mut self,
+        chain: &Chain,
+        memory: &M,
+        owner: &mut (impl MemoryOwner + ?Sized),
+    ) {
+        let named = self.numbers.read_from_chain(chain, memory);
+        let mut left = named.map_or(1, <[u32]>::len) as u64;
+        for (start, length) in contiguous_ranges(named.unwrap_or_default(), memory) {
+            owner.give_back(start, length);
+            self.counts.inflated += length / PAGE;
+            left -= length / PAGE;
+        }
+        self.counts.malformed += u64::from(left > 0);
     }
 
     /// Counts the pages that the driver removes from the balloon. They are normal memory again,
     /// without further action.
-    ///
-    /// # Errors
-    ///
-    /// Like [`inflate`](Self::inflate).
-    pub fn deflate<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-    ) -> Result<Notify, QueueError> {
-        let (numbers, counts) = (&mut self.numbers, &mut self.counts);
-        self.server.serve(queue, |chain| {
-            match numbers.read_from_chain(chain, memory) {
-                Some(named) => counts.deflated += named.len() as u64,
-                None => counts.malformed += 1,
-            }
-            0
-        })
+    pub(crate) fn count_deflated<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) {
+        match self.numbers.read_from_chain(chain, memory) {
+            Some(named) => self.counts.deflated += named.len() as u64,
+            None => self.counts.malformed += 1,
+        }
     }
 
     /// Passes the free pages reported by the driver to `owner`, unless their content must be
     /// preserved.
-    ///
-    /// # Errors
-    ///
-    /// Like [`inflate`](Self::inflate).
-    pub fn take_reported<R: Ring, M: GuestMemory + ?Sized>(
+    pub(crate) fn take_reported<M: GuestMemory + ?Sized>(
         &mut self,
-        queue: &mut DeviceQueue<R>,
+        chain: &Chain,
         memory: &M,
         owner: &mut (impl MemoryOwner + ?Sized),
-    ) -> Result<Notify, QueueError> {
-        let counts = &mut self.counts;
-        let is_zero = self.poison == 0;
-        self.server.serve(queue, |chain| {
-            for segment in chain.writable() {
-                match whole_pages((segment.address, segment.length), memory) {
-                    Some((start, length)) => {
-                        counts.reported += length;
-                        if is_zero {
-                            owner.give_back(start, length);
-                        }
+    ) {
+        for segment in chain.writable() {
+            match whole_pages((segment.address, segment.length), memory) {
+                Some((start, length)) => {
+                    self.counts.reported += length;
+                    if self.poison == 0 {
+                        owner.give_back(start, length);
                     }
-                    None => counts.malformed += 1,
                 }
+                None => self.counts.malformed += 1,
             }
-            0
-        })
-    }
-
-    /// Services the statistics queue: reads any new statistics and, if an update was requested,
-    /// returns the buffer to the driver to be refilled.
-    ///
-    /// # Errors
-    ///
-    /// Like [`inflate`](Self::inflate).
-    pub fn exchange_statistics<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-    ) -> Result<Notify, QueueError> {
-        let chain = self.chain.take();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let exchanged = self.figures.service_queue(queue, memory, &mut chain);
-        self.chain = Some(chain);
-        exchanged?;
-        Ok(queue.flush()?)
+        }
     }
 }
 
@@ -304,58 +265,24 @@ impl Figures {
         self.are_wanted && self.buffer != Buffer::GivenBack
     }
 
-    fn service_queue<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        chain: &mut Chain,
-    ) -> Result<(), QueueError> {
-        if self.buffer != Buffer::Read {
-            self.read_statistics(queue, memory, chain)?;
-        }
-        if self.buffer == Buffer::Read && self.are_wanted {
-            self.return_buffer_to_driver(queue, chain)?;
-            if queue.enable_kicks()? == Pending::More {
-                self.read_statistics(queue, memory, chain)?;
-            }
-        }
-        Ok(())
+    pub(crate) fn needs_buffer(&self) -> bool {
+        self.are_wanted || self.buffer != Buffer::Read
     }
 
-    fn read_statistics<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        chain: &mut Chain,
-    ) -> Result<(), QueueError> {
-        if let Some(head) = queue.pop(chain)? {
-            let mut bytes = [0; BYTES_MAX];
-            let length = chain.read(memory, 0, &mut bytes).unwrap_or(0);
-            self.latest = Some(Statistics::from_bytes(&bytes[..length]));
-            // Complete the host's request only if the driver refilled the buffer for it. Statistics
-            // that were queued earlier are outdated.
-            self.are_wanted &= self.buffer != Buffer::GivenBack;
-            self.buffer = Buffer::Read;
-            // The buffer stays in the queue, so that no chain is in flight when the machine is
-            // saved.
-            queue.put_back(head);
+    /// Reads new statistics, or returns the buffer for the driver to refill it.
+    pub(crate) fn exchange<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>) -> Handled {
+        if self.buffer == Buffer::Read {
+            self.buffer = Buffer::GivenBack;
+            return request.complete(0);
         }
-        Ok(())
-    }
-
-    fn return_buffer_to_driver<R: Ring>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        chain: &mut Chain,
-    ) -> Result<(), QueueError> {
-        if let Some(head) = queue.pop(chain)? {
-            match queue.complete(head, 0) {
-                Err(UsedError::Ring(fault)) => return Err(fault.into()),
-                // `TooLong` cannot occur, since the used length is 0.
-                Ok(()) | Err(UsedError::TooLong { .. }) => {}
-            }
-        }
-        self.buffer = Buffer::GivenBack;
-        Ok(())
+        let mut bytes = [0; BYTES_MAX];
+        let length = request.read(request.memory(), 0, &mut bytes).unwrap_or(0);
+        self.latest = Some(Statistics::from_bytes(&bytes[..length]));
+        // Complete the host's request only if the driver refilled the buffer for it. Statistics
+        // that were queued earlier are outdated.
+        self.are_wanted &= self.buffer != Buffer::GivenBack;
+        self.buffer = Buffer::Read;
+        // The buffer stays in the queue, so that no chain is in flight when the machine is saved.
+        request.put_back()
     }
 }

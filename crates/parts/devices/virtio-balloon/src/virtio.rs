@@ -1,7 +1,7 @@
 //! Implements the traits through which virtio transports use the device.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use crate::device::VirtioBalloon;
 use crate::features::BalloonFeatures;
@@ -55,7 +55,7 @@ impl VirtioBalloon {
     }
 }
 
-impl<O: MemoryOwner> Serve<O> for VirtioBalloon {
+impl<O: MemoryOwner + ?Sized> Device<O> for VirtioBalloon {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -66,21 +66,32 @@ impl<O: MemoryOwner> Serve<O> for VirtioBalloon {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        owner: &mut O,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        match self.queue_kind(index) {
-            Some(QueueKind::Inflate) => self.inflate(queue, memory, owner),
-            Some(QueueKind::Deflate) => self.deflate(queue, memory),
-            Some(QueueKind::Statistics) => self.exchange_statistics(queue, memory),
-            Some(QueueKind::Reporting) => self.take_reported(queue, memory, owner),
-            None => Ok(Notify::Idle),
+    fn is_ready(&self, queue: u16, _: &O) -> bool {
+        match self.queue_kind(queue) {
+            Some(QueueKind::Statistics) => self.figures.needs_buffer(),
+            kind => kind.is_some(),
         }
+    }
+
+    fn begin_round(&mut self, round: &mut Round, _: &mut O) {
+        let kind = self.queue_kind(round.queue());
+        round.timing.leaves_kicks = matches!(kind, None | Some(QueueKind::Statistics));
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
+        owner: &mut O,
+    ) -> Handled {
+        let memory = request.memory();
+        match self.queue_kind(request.queue()) {
+            Some(QueueKind::Inflate) => self.take_inflated(&request, memory, owner),
+            Some(QueueKind::Deflate) => self.count_deflated(&request, memory),
+            Some(QueueKind::Statistics) => return self.figures.exchange(request),
+            Some(QueueKind::Reporting) => self.take_reported(&request, memory, owner),
+            None => {}
+        }
+        request.complete(0)
     }
 
     fn wants(&self, _: &O) -> u64 {

@@ -3,7 +3,7 @@
 use virtio_balloon::virtqueue::testing::TestRing;
 use virtio_balloon::virtqueue::testing::segment;
 use virtio_balloon::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use virtio_balloon::virtqueue::{DeviceQueue, DriverQueue, Notify, Segment, Serve, testing};
+use virtio_balloon::virtqueue::{Device, DeviceQueue, DriverQueue, Notify, Segment, testing};
 use virtio_balloon::{BalloonFeatures, InvalidState, PAGES_MAX, Statistic, VirtioBalloon};
 
 type Given = Vec<(u64, u64)>;
@@ -45,9 +45,7 @@ impl<'m> Machine<'m> {
         let mut given = Vec::new();
         let mut owner = |start: GuestAddress, length| given.push((start.0, length));
         let served = &mut self.queues[usize::from(queue)];
-        let served = self
-            .balloon
-            .serve(queue, served, self.memory, &mut owner, 0);
+        let served = served.serve(queue, &mut self.balloon, self.memory, &mut owner, 0);
         let _ = served.unwrap();
         given
     }
@@ -212,10 +210,10 @@ fn statistics_arrive_on_request() {
 fn driver_reads_target_and_writes_actual() {
     let mut balloon = VirtioBalloon::new(BalloonFeatures::ALL);
     balloon.set_target((3 << 20) + 5);
-    assert!(Serve::<fn(GuestAddress, u64)>::take_configuration_change(
+    assert!(Device::<fn(GuestAddress, u64)>::take_configuration_change(
         &mut balloon
     ));
-    assert!(!Serve::<fn(GuestAddress, u64)>::take_configuration_change(
+    assert!(!Device::<fn(GuestAddress, u64)>::take_configuration_change(
         &mut balloon
     ));
     // The target can only be changed by the host.

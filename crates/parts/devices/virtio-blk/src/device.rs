@@ -5,7 +5,7 @@ use std::io;
 use disk_image::Disk;
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Notify, QueueError, QueueServer, Ring};
+use virtqueue::{DeviceQueue, Notify, QueueError, Ring};
 
 use crate::config::{BlkConfig, CONFIG_LENGTH, WRITEBACK};
 use crate::features::BlkFeatures;
@@ -18,7 +18,6 @@ pub struct VirtioBlk {
     /// Whether written data may stay in a cache until the driver flushes.
     pub(crate) writeback: bool,
     /// Scratch space, reused to avoid allocations.
-    server: QueueServer,
     pub(crate) buffer: Vec<u8>,
     pub(crate) counts: BlkCounters,
     pub(crate) error: Option<io::Error>,
@@ -71,7 +70,6 @@ impl VirtioBlk {
             features: Negotiated::new(config.offered()),
             config,
             writeback: true,
-            server: QueueServer::default(),
             buffer: Vec::new(),
             counts: BlkCounters::default(),
             error: None,
@@ -155,11 +153,8 @@ impl VirtioBlk {
         self.error.take()
     }
 
-    /// Processes the requests in a queue, including those that arrive in the meantime, then enables
-    /// kicks. Returns whether to interrupt the driver, once for all of them.
-    ///
-    /// Processes at most as many requests as the queue has descriptors. The driver sends a kick for
-    /// any request that remains.
+    /// Runs a [round](DeviceQueue::serve) on a queue after its kick, for a VMM with its own loop.
+    /// Returns whether to interrupt the driver.
     ///
     /// # Errors
     ///
@@ -170,9 +165,6 @@ impl VirtioBlk {
         memory: &M,
         disk: &mut (impl Disk + ?Sized),
     ) -> Result<Notify, QueueError> {
-        let mut server = std::mem::take(&mut self.server);
-        let served = server.serve(queue, |chain| self.request(chain, memory, &mut *disk));
-        self.server = server;
-        served
+        queue.serve(0, self, memory, disk, 0)
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, VirtioDevice};
 
 use crate::config::WRITEBACK;
 use crate::device::VirtioBlk;
@@ -41,7 +41,7 @@ impl VirtioDevice for VirtioBlk {
     }
 }
 
-impl<D: Disk> Serve<D> for VirtioBlk {
+impl<D: Disk + ?Sized> Device<D> for VirtioBlk {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -54,14 +54,16 @@ impl<D: Disk> Serve<D> for VirtioBlk {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn is_ready(&self, _: u16, _: &D) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         disk: &mut D,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        self.process(queue, memory, disk)
+    ) -> Handled {
+        let written = self.request(&request, request.memory(), disk);
+        request.complete(written)
     }
 }

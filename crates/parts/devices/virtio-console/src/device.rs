@@ -148,7 +148,7 @@ impl VirtioConsole {
 }
 
 // The queue indices (section 5.3.2).
-pub(crate) const RECEIVE: usize = 0;
-pub(crate) const TRANSMIT: usize = 1;
+pub(crate) const RECEIVE: u16 = 0;
+pub(crate) const TRANSMIT: u16 = 1;
 /// Offset of `emerg_wr`.
 const EMERG_WR: u64 = 8;

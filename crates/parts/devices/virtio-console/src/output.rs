@@ -1,10 +1,10 @@
 //! Passes the guest's output from the transmit queue to the terminal.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
+use virtqueue::{Chain, DeviceQueue, Handled, Notify, QueueError, Request, Ring, Round};
 
-use crate::device::{ConsoleCounters, VirtioConsole};
-use crate::virtio::Terminal;
+use crate::device::{ConsoleCounters, TRANSMIT, VirtioConsole};
+use crate::virtio::{Screen, Terminal};
 
 impl VirtioConsole {
     /// Passes the driver's output to `show`, merged over many buffers, and then enables kicks.
@@ -20,8 +20,7 @@ impl VirtioConsole {
         memory: &M,
         show: &mut dyn FnMut(&[u8]),
     ) -> Result<Notify, QueueError> {
-        let counts = &mut self.counts;
-        self.transmitter.serve(queue, memory, show, counts)
+        queue.serve(TRANSMIT, self, memory, &mut Screen::new(show), 0)
     }
 
     /// Returns whether [`transmit`](Self::transmit) left buffers in the queue, for which there may
@@ -39,55 +38,39 @@ pub(crate) struct Transmitter {
     pub(crate) is_pending: bool,
     /// The time of the most recent output whose interrupt is still being delayed.
     pub(crate) owed_since: Option<u64>,
+    /// The output of the running round, if the terminal had room when it began.
+    taken: Option<Taken>,
     /// Scratch space, reused to avoid allocations.
-    chain: Option<Chain>,
     run: Vec<u8>,
 }
 
+#[derive(Debug, Default)]
+struct Taken {
+    bytes: u64,
+    chains: u32,
+}
+
 impl Transmitter {
-    /// Shows the driver's output on a terminal; output that does not fit waits in the queue.
-    pub(crate) fn write_to<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        terminal: &mut dyn Terminal,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        counts: &mut ConsoleCounters,
-    ) -> Result<Notify, QueueError> {
-        if !terminal.has_room() {
-            self.is_pending = true;
-            return Ok(Notify::Idle);
-        }
-        self.serve(queue, memory, &mut |text| terminal.show(text), counts)
+    /// Output that the terminal has no room for waits in the queue.
+    pub(crate) fn is_ready(&self, terminal: &dyn Terminal) -> bool {
+        self.taken.is_some() || self.is_pending && terminal.has_room()
     }
 
-    /// Like [`write_to`](Self::write_to), but delays the interrupt, so that a polling driver has
-    /// time to reclaim its buffers first.
-    pub(crate) fn write_to_delaying_interrupt<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        terminal: &mut dyn Terminal,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        counts: &mut ConsoleCounters,
-        now: u64,
-    ) -> Result<Notify, QueueError> {
-        // Check the delayed interrupt before processing new output, whose buffers the driver has
-        // had no chance to reclaim.
-        let notify = match self.interrupt_deadline() {
-            Some(at) if at <= now => {
-                self.owed_since = None;
-                queue.needs_interrupt()?
-            }
-            _ => Notify::Idle,
-        };
-        if terminal.has_room() {
-            self.drain_queue(queue, memory, &mut |text| terminal.show(text), counts)?;
-            if queue.flush_without_interrupt()? {
-                self.owed_since = Some(now);
-            }
-        } else {
-            self.is_pending = true;
+    pub(crate) fn begin_round(&mut self, round: &mut Round, terminal: &dyn Terminal) {
+        self.taken = terminal.has_room().then(Taken::default);
+        round.timing.leaves_kicks = self.taken.is_none();
+    }
+
+    /// Delays the round's interrupt, so that a polling driver has time to reclaim its buffers first.
+    pub(crate) fn delay_interrupt(&mut self, round: &mut Round) {
+        round.timing.delays_interrupt = true;
+        if self
+            .interrupt_deadline()
+            .is_some_and(|at| at <= round.now())
+        {
+            self.owed_since = None;
+            round.timing.checks_interrupt = true;
         }
-        Ok(notify)
     }
 
     /// Returns when to check whether the driver is waiting for an interrupt.
@@ -95,57 +78,35 @@ impl Transmitter {
         Some(self.owed_since? + INTERRUPT_DELAY_NS)
     }
 
-    pub(crate) fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    pub(crate) fn take<M: GuestMemory + ?Sized>(
         &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        show: &mut dyn FnMut(&[u8]),
+        mut request: Request<'_, M>,
+        terminal: &mut dyn Terminal,
         counts: &mut ConsoleCounters,
-    ) -> Result<Notify, QueueError> {
-        self.drain_queue(queue, memory, show, counts)?;
-        Ok(queue.flush()?)
-    }
-
-    fn drain_queue<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        show: &mut dyn FnMut(&[u8]),
-        counts: &mut ConsoleCounters,
-    ) -> Result<(), QueueError> {
-        let chain = self.chain.take();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let served = self.write_pending(queue, &mut chain, memory, show, counts);
-        self.chain = Some(chain);
-        self.flush_output(show, counts);
-        served
-    }
-
-    fn write_pending<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        chain: &mut Chain,
-        memory: &M,
-        show: &mut dyn FnMut(&[u8]),
-        counts: &mut ConsoleCounters,
-    ) -> Result<(), QueueError> {
-        queue.disable_kicks()?;
+    ) -> Handled {
         let before = counts.output_bytes;
-        let mut chains = 0;
-        // Limit the number of bytes and chains, so that a driver that keeps adding output cannot
-        // keep the device in this loop.
-        while counts.output_bytes - before < CALL_MAX && chains < queue.config().config().size {
-            let served = queue.serve(chain, BATCH, |chain| {
-                self.append_chain(chain, memory, show, counts);
-                0
-            })?;
-            chains += served;
-            if served < BATCH {
-                break;
-            }
+        self.append_chain(&request, request.memory(), terminal, counts);
+        let taken = self.taken.get_or_insert_default();
+        taken.bytes += counts.output_bytes - before;
+        taken.chains += 1;
+        if taken.bytes >= CALL_MAX && taken.chains.is_multiple_of(BATCH) {
+            request.round().set_limit(0);
+            request.round().timing.leaves_kicks = true;
         }
-        self.is_pending = queue.enable_kicks()? == Pending::More;
-        Ok(())
+        request.complete(0)
+    }
+
+    pub(crate) fn end_round(
+        &mut self,
+        round: &Round,
+        terminal: &mut dyn Terminal,
+        counts: &mut ConsoleCounters,
+    ) {
+        self.is_pending = self.taken.take().is_none() || round.has_requests_left();
+        if round.timing.owes_interrupt {
+            self.owed_since = Some(round.now());
+        }
+        self.flush_output(terminal, counts);
     }
 
     /// Adds a buffer to the pending output.
@@ -153,13 +114,13 @@ impl Transmitter {
         &mut self,
         chain: &Chain,
         memory: &M,
-        show: &mut dyn FnMut(&[u8]),
+        terminal: &mut dyn Terminal,
         counts: &mut ConsoleCounters,
     ) {
         let there = usize::try_from(chain.readable_bytes()).unwrap_or(usize::MAX);
         let length = there.min(CHAIN_MAX);
         if self.run.len() + length > RUN_MAX {
-            self.flush_output(show, counts);
+            self.flush_output(terminal, counts);
         }
         let start = self.run.len();
         self.run.resize(start + length, 0);
@@ -171,10 +132,10 @@ impl Transmitter {
         counts.output_bytes += (self.run.len() - start) as u64;
     }
 
-    fn flush_output(&mut self, show: &mut dyn FnMut(&[u8]), counts: &mut ConsoleCounters) {
+    fn flush_output(&mut self, terminal: &mut dyn Terminal, counts: &mut ConsoleCounters) {
         if !self.run.is_empty() {
             counts.output_runs += 1;
-            show(&self.run);
+            terminal.show(&self.run);
             self.run.clear();
         }
     }
@@ -190,4 +151,4 @@ const RUN_MAX: usize = 64 * 1024;
 /// free.
 const INTERRUPT_DELAY_NS: u64 = 20_000;
 /// Number of buffers to process before checking the limits.
-const BATCH: u16 = 16;
+const BATCH: u32 = 16;

@@ -6,8 +6,6 @@ mod state;
 mod virtio;
 
 use virtqueue::features::Negotiated;
-use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, QueueError, Ring};
 
 use crate::device::ConsoleCounters;
 use crate::features::SerialFeatures;
@@ -36,8 +34,6 @@ pub struct VirtioSerial {
     /// Whether the control queue must be served again, because the last call reached its limit and
     /// left messages in it.
     control_pending: bool,
-    /// Descriptor chain buffers for the control receive and transmit queues, reused between calls.
-    chains: [Option<Chain>; 2],
     counts: ConsoleCounters,
 }
 
@@ -126,7 +122,6 @@ impl VirtioSerial {
             is_ready: false,
             waits_for_buffers: false,
             control_pending: false,
-            chains: [None, None],
             counts: ConsoleCounters::default(),
         })
     }
@@ -142,29 +137,6 @@ impl VirtioSerial {
         let numbers = self.ends.iter().map(|end| end.port.number + 1);
         numbers.max().unwrap_or(1)
     }
-
-    /// Processes the queues of a port.
-    fn serve_port<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: usize,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        ports: &mut impl Ports,
-    ) -> Result<Notify, QueueError> {
-        let of_queue = |end: &PortEndpoint| end.queues().contains(&index);
-        let Some(at) = self.ends.iter().position(of_queue) else {
-            return Ok(Notify::Idle);
-        };
-        let (end, terminal) = (&mut self.ends[at], ports.at_mut(at));
-        if index % 2 == 1 {
-            let counts = &mut self.counts;
-            return end.transmitter.write_to(terminal, queue, memory, counts);
-        }
-        if end.talk.is_open {
-            end.receiver.take_from(terminal);
-        }
-        end.receiver.serve(queue, memory, &mut self.counts)
-    }
 }
 
 impl PortEndpoint {
@@ -178,10 +150,10 @@ impl PortEndpoint {
     }
 
     /// Returns the indices of this port's receive and transmit queues (section 5.3.2).
-    fn queues(&self) -> [usize; 2] {
+    fn queues(&self) -> [u16; 2] {
         let receive = match self.port.number {
             0 => 0,
-            number => 2 * usize::from(number) + 2,
+            number => 2 * number + 2,
         };
         [receive, receive + 1]
     }

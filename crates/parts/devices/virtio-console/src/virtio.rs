@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use crate::device::{RECEIVE, TRANSMIT, VirtioConsole};
 use crate::features::ConsoleFeatures;
@@ -48,6 +48,33 @@ pub trait Terminal {
     }
 }
 
+/// A terminal without input, which passes its output to a function.
+pub(crate) struct Screen<F> {
+    show: F,
+    input: VecDeque<u8>,
+}
+
+impl<F> Screen<F> {
+    pub(crate) fn new(show: F) -> Self {
+        let input = VecDeque::new();
+        Self { show, input }
+    }
+}
+
+impl<F: FnMut(&[u8])> Terminal for Screen<F> {
+    fn show(&mut self, text: &[u8]) {
+        (self.show)(text);
+    }
+
+    fn has_input(&self) -> bool {
+        false
+    }
+
+    fn input(&mut self) -> &mut VecDeque<u8> {
+        &mut self.input
+    }
+}
+
 impl VirtioDevice for VirtioConsole {
     fn offered(&self) -> u64 {
         self.offered().0
@@ -62,7 +89,7 @@ impl VirtioDevice for VirtioConsole {
     }
 
     /// Writes to the configuration space. Emergency writes are ignored here, because
-    /// [`configure`](Serve::configure) shows them.
+    /// [`configure`](Device::configure) shows them.
     fn write_config(&mut self, offset: u64, data: &[u8]) {
         let _ = self.write_config(offset, data);
     }
@@ -72,7 +99,7 @@ impl VirtioDevice for VirtioConsole {
     }
 }
 
-impl<T: Terminal> Serve<T> for VirtioConsole {
+impl<T: Terminal> Device<T> for VirtioConsole {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -83,25 +110,41 @@ impl<T: Terminal> Serve<T> for VirtioConsole {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        terminal: &mut T,
-        now: u64,
-    ) -> Result<Notify, QueueError> {
-        if usize::from(index) == TRANSMIT {
-            let counts = &mut self.counts;
-            if self.delays_interrupts {
-                let transmitter = &mut self.transmitter;
-                return transmitter
-                    .write_to_delaying_interrupt(terminal, queue, memory, counts, now);
-            }
-            return self.transmitter.write_to(terminal, queue, memory, counts);
+    fn is_ready(&self, queue: u16, terminal: &T) -> bool {
+        match queue {
+            TRANSMIT => self.transmitter.is_ready(terminal),
+            _ => !self.receiver.input.is_empty(),
         }
-        self.receiver.take_from(terminal);
-        self.receive(queue, memory)
+    }
+
+    fn begin_round(&mut self, round: &mut Round, terminal: &mut T) {
+        if round.queue() != TRANSMIT {
+            return self.receiver.take_from(terminal);
+        }
+        self.transmitter.begin_round(round, terminal);
+        if self.delays_interrupts {
+            self.transmitter.delay_interrupt(round);
+        }
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
+        terminal: &mut T,
+    ) -> Handled {
+        match request.queue() {
+            TRANSMIT => self.transmitter.take(request, terminal, &mut self.counts),
+            _ => self.receiver.deliver(request, &mut self.counts),
+        }
+    }
+
+    fn end_round(&mut self, round: &Round, terminal: &mut T) {
+        match round.queue() {
+            TRANSMIT => self
+                .transmitter
+                .end_round(round, terminal, &mut self.counts),
+            _ => self.receiver.waits_for_buffers = round.timing.has_kicks_enabled,
+        }
     }
 
     fn wants(&self, terminal: &T) -> u64 {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use virtio_console::virtqueue::testing::TestRing;
 use virtio_console::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtio_console::virtqueue::{
-    ChainError, DeviceQueue, DriverQueue, Notify, QueueError, Segment, Serve, testing,
+    ChainError, Device, DeviceQueue, DriverQueue, Notify, QueueError, Segment, testing,
 };
 use virtio_console::{
     CHAIN_MAX, ConsoleFeatures, ConsoleSize, ConsoleState, INPUT_MAX, InvalidState, Terminal,
@@ -137,7 +137,7 @@ fn polling_driver_is_not_interrupted() {
         let now = line * 1_000_000;
         let mut serve = |console: &mut VirtioConsole, now| {
             let queue = &mut machine.queue;
-            console.serve(1, queue, &memory, &mut reader, now).unwrap()
+            queue.serve(1, console, &memory, &mut reader, now).unwrap()
         };
         let console = &mut machine.console;
         assert_eq!(serve(console, now), Notify::Idle);
@@ -146,9 +146,9 @@ fn polling_driver_is_not_interrupted() {
             assert!(machine.driver.take_used().unwrap().is_some());
             let _ = machine.driver.enable_interrupts().unwrap();
         }
-        let at = Serve::<Reader>::next_deadline(console).unwrap();
+        let at = Device::<Reader>::next_deadline(console).unwrap();
         assert_eq!(serve(console, at).is_due(), !sees);
-        assert_eq!(Serve::<Reader>::next_deadline(console), None);
+        assert_eq!(Device::<Reader>::next_deadline(console), None);
     }
     assert_eq!(reader.0, b"xxx");
 }

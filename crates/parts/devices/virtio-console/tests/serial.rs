@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use virtio_console::virtqueue::testing::TestRing;
 use virtio_console::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use virtio_console::virtqueue::{DeviceQueue, DriverQueue, Segment, Serve, VirtioDevice, testing};
+use virtio_console::virtqueue::{Device, DeviceQueue, DriverQueue, Segment, VirtioDevice, testing};
 use virtio_console::{InvalidSerialState, Port, SerialFeatures, Terminal, VirtioSerial};
 
 /// The host side of a port.
@@ -116,9 +116,7 @@ impl<'m> Machine<'m> {
     fn serve(&mut self, queue: usize) {
         let number = u16::try_from(queue).unwrap();
         let queue = &mut self.queues[queue].1;
-        let served = self
-            .device
-            .serve(number, queue, self.memory, &mut self.peers, 0);
+        let served = queue.serve(number, &mut self.device, self.memory, &mut self.peers, 0);
         let _ = served.unwrap();
     }
 
@@ -155,7 +153,7 @@ fn control_queue_announces_ports_names_and_open_state() {
     let mut config = [0xff; 8];
     machine.device.read_config(0, &mut config);
     assert_eq!(config, [0, 0, 0, 0, 4, 0, 0, 0], "ports 0 to 3");
-    let identity = Serve::<Vec<Peer>>::identity(&machine.device);
+    let identity = Device::<Vec<Peer>>::identity(&machine.device);
     assert_eq!(usize::from(identity.queues), QUEUES);
     machine.add_room(2, 3);
     machine.serve_wanted_queues();
@@ -259,7 +257,7 @@ fn port_numbers_must_be_unique() {
     assert!(VirtioSerial::new([Port::named(1, "x"), Port::named(1, "y")]).is_none());
     assert!(VirtioSerial::new([Port::console(Port::MAX + 1)]).is_none());
     let last = VirtioSerial::new([Port::named(Port::MAX, &"é".repeat(200))]).unwrap();
-    assert_eq!(Serve::<Vec<Peer>>::identity(&last).queues, 62);
+    assert_eq!(Device::<Vec<Peer>>::identity(&last).queues, 62);
 }
 
 #[test]

@@ -2,10 +2,7 @@
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{
-    Chain, DeviceQueue, Head, Identity, Notify, Pending, QueueError, Ring, Serve, UsedError,
-    VirtioDevice,
-};
+use virtqueue::{Chain, Device, Handled, Identity, Round, VirtioDevice};
 
 /// A FUSE request. Its fields may have any values.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +60,7 @@ pub trait Server {
 }
 
 /// A virtio file system device. It is independent of the transport, which drives it through the
-/// [`Serve`] trait.
+/// [`Device`] trait.
 #[derive(Debug)]
 pub struct VirtioFs {
     tag: [u8; TAG_MAX],
@@ -74,9 +71,6 @@ pub struct VirtioFs {
     batches_forgets: bool,
     /// When each queue is processed next without a kick, in nanoseconds.
     poll_at: [Option<u64>; QUEUES as usize],
-    postponed: [Vec<(Head, Chain)>; QUEUES as usize],
-    /// A descriptor chain buffer for each queue, sized for that queue and reused between calls.
-    chains: [Option<Chain>; QUEUES as usize],
     request: Vec<u8>,
     reply: Vec<u8>,
 }
@@ -118,16 +112,14 @@ impl VirtioFs {
             features: Negotiated::new(Features::ALL.without(Features::IN_ORDER)),
             batches_forgets: false,
             poll_at: Default::default(),
-            postponed: Default::default(),
             pending: 0,
-            chains: Default::default(),
             request: Vec::new(),
             reply: Vec::new(),
         })
     }
 
     /// Polls for FORGET requests while they keep arriving, which saves a kick and an interrupt for
-    /// each deleted file. The transport must honour [`Serve::next_deadline`].
+    /// each deleted file. The transport must honour [`Device::next_deadline`].
     #[must_use]
     pub fn with_batched_forgets(mut self) -> Self {
         self.batches_forgets = true;
@@ -160,6 +152,10 @@ impl VirtioFs {
             self.poll_at[index] = poll_at.filter(|_| self.pending & 1 << index != 0);
         }
         state.features == 0 || self.negotiate(state.features)
+    }
+
+    fn is_batched(&self, queue: u16) -> bool {
+        self.batches_forgets && queue == 0
     }
 
     /// Processes one request. Returns the number of bytes written, or `None` if it is postponed.
@@ -270,12 +266,10 @@ impl VirtioDevice for VirtioFs {
         self.features.reset();
         self.pending = 0;
         self.poll_at = Default::default();
-        self.postponed = Default::default();
-        self.chains = Default::default();
     }
 }
 
-impl<S: Server> Serve<S> for VirtioFs {
+impl<S: Server> Device<S> for VirtioFs {
     fn identity(&self) -> Identity {
         Identity {
             device_type: DEVICE_TYPE,
@@ -288,50 +282,43 @@ impl<S: Server> Serve<S> for VirtioFs {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    /// A batch of FORGET requests waits for its poll.
+    fn is_ready(&self, queue: u16, _: &S) -> bool {
+        !self.is_batched(queue) || self.poll_at[0].is_none()
+    }
+
+    fn begin_round(&mut self, round: &mut Round, server: &mut S) {
+        let poll_at = &mut self.poll_at[usize::from(round.queue().min(QUEUES - 1))];
+        round.timing.skips_postponed = poll_at.take_if(|at| *at <= round.now()).is_none();
+        round.timing.leaves_kicks = !self.is_ready(round.queue(), server);
+        round.timing.polls = self.is_batched(round.queue());
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        mut request: virtqueue::Request<'_, M>,
         server: &mut S,
-        now: u64,
-    ) -> Result<Notify, QueueError> {
-        let index = usize::from(index.min(QUEUES - 1));
-        let is_batched = self.batches_forgets && index == 0;
-        if self.poll_at[index].take_if(|at| *at <= now).is_some() {
-            for (head, chain) in std::mem::take(&mut self.postponed[index]) {
-                match self.handle_request(&chain, memory, server, now) {
-                    Some(written) => complete(queue, head, written)?,
-                    None => self.postponed[index].push((head, chain)),
-                }
-            }
-        } else if is_batched && self.poll_at[index].is_some() {
-            return Ok(Notify::Idle);
+    ) -> Handled {
+        let now = request.round().now();
+        match self.handle_request(&request, request.memory(), server, now) {
+            Some(written) => request.complete(written),
+            None => request.postpone(),
         }
-        let kept = self.chains[index].take();
-        let mut chain = kept.unwrap_or_else(|| Chain::new(queue.config()));
-        let mut keeps_polling = false;
-        queue.disable_kicks()?;
-        // Process at most one ring size of requests, so that a driver that keeps adding requests
-        // cannot keep the device in this loop.
-        for _ in 0..queue.config().config().size {
-            let Some(head) = queue.pop(&mut chain)? else {
-                break;
-            };
-            keeps_polling = is_batched;
-            match self.handle_request(&chain, memory, server, now) {
-                Some(written) => complete(queue, head, written)?,
-                None => self.postponed[index].push((head, chain.clone())),
-            }
+    }
+
+    fn end_round(&mut self, round: &Round, _: &mut S) {
+        let index = usize::from(round.queue().min(QUEUES - 1));
+        let keeps_polling = round.timing.polls && !round.timing.has_kicks_enabled;
+        if keeps_polling || round.timing.has_postponed {
+            self.poll_at[index].get_or_insert_with(|| round.now().saturating_add(POLL_NS));
         }
-        self.chains[index] = Some(chain);
-        let has_more = !keeps_polling && queue.enable_kicks()? == Pending::More;
-        if keeps_polling || !self.postponed[index].is_empty() {
-            self.poll_at[index].get_or_insert_with(|| now.saturating_add(POLL_NS));
-        }
-        let is_pending = has_more || self.poll_at[index].is_some();
+        let is_pending = round.has_requests_left() || self.poll_at[index].is_some();
         self.pending = self.pending & !(1 << index) | u64::from(is_pending) << index;
-        Ok(queue.flush()?)
+    }
+
+    /// A request for a lock waits for the one that releases it.
+    fn needs_overtaking(&self) -> bool {
+        true
     }
 
     fn wants(&self, _: &S) -> u64 {
@@ -340,18 +327,6 @@ impl<S: Server> Serve<S> for VirtioFs {
 
     fn next_deadline(&self) -> Option<u64> {
         self.poll_at.into_iter().flatten().min()
-    }
-}
-
-fn complete<R: Ring>(
-    queue: &mut DeviceQueue<R>,
-    head: Head,
-    written: u32,
-) -> Result<(), QueueError> {
-    match queue.complete(head, written) {
-        Ok(()) => Ok(()),
-        Err(UsedError::Ring(fault)) => Err(fault.into()),
-        Err(UsedError::TooLong { .. }) => unreachable!("`write_reply` checks the length"),
     }
 }
 

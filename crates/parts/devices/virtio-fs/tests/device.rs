@@ -2,7 +2,7 @@
 
 use virtio_fs::virtqueue::testing::{self, segment};
 use virtio_fs::virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtio_fs::virtqueue::{Notify, Serve, VirtioDevice};
+use virtio_fs::virtqueue::{Device, Notify, VirtioDevice};
 use virtio_fs::{RETRY, Request, Server, VirtioFs};
 
 /// Replies with the node and the arguments, or fails with the opcode as the error.
@@ -41,7 +41,7 @@ fn exchange_request(request: &[u8], room: u32) -> Vec<u8> {
     let writable = Vec::from_iter((room > 0).then(|| segment(0x9000, room)));
     driver.add(&readable, &writable).unwrap();
     let _ = driver.publish().unwrap();
-    let _ = device.serve(1, &mut queue, &memory, &mut Echo, 0).unwrap();
+    let _ = queue.serve(1, &mut device, &memory, &mut Echo, 0).unwrap();
     assert_eq!(device.wants(&Echo), 0);
     let written = driver.take_used().unwrap().unwrap().written;
     let mut reply = vec![0; written as usize];
@@ -105,10 +105,8 @@ fn postponed_request_completes_after_later_ones() {
     }
     let _ = driver.publish().unwrap();
     let mut serve = |device: &mut VirtioFs| {
-        let now = Serve::<Echo>::next_deadline(device).unwrap_or(0);
-        let _ = device
-            .serve(1, &mut queue, &memory, &mut Echo, now)
-            .unwrap();
+        let now = Device::<Echo>::next_deadline(device).unwrap_or(0);
+        let _ = queue.serve(1, device, &memory, &mut Echo, now).unwrap();
         (
             driver.take_used().unwrap().map(|used| used.written),
             device.wants(&Echo),
@@ -130,8 +128,8 @@ fn forget_requests_are_polled_without_kicks_while_they_keep_arriving() {
         driver.publish().unwrap() == Notify::Send
     };
     let mut serve_interrupts = || {
-        let now = Serve::<Echo>::next_deadline(&device).unwrap_or(0);
-        device.serve(0, &mut queue, &memory, &mut Echo, now) == Ok(Notify::Send)
+        let now = Device::<Echo>::next_deadline(&device).unwrap_or(0);
+        queue.serve(0, &mut device, &memory, &mut Echo, now) == Ok(Notify::Send)
     };
     assert!(forget_kicks() && serve_interrupts());
     assert!(!forget_kicks() && !forget_kicks() && serve_interrupts());

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Notify, QueueError, QueueServer, Ring};
+use virtqueue::{Chain, DeviceQueue, Notify, QueueError, Ring};
 
 use crate::card::{Card, SIDES};
 use crate::cursor::Pointer;
@@ -21,8 +21,6 @@ pub struct VirtioGpu {
     /// Whether the driver must be notified of a new monitor size.
     pub(crate) changed: bool,
     counts: GpuCounters,
-    /// Scratch space, reused to avoid allocations.
-    server: QueueServer,
 }
 
 /// Counters of the device; not part of its state.
@@ -58,7 +56,6 @@ impl VirtioGpu {
             card: Card::new(checked_monitor_size(width, height)),
             changed: false,
             counts: GpuCounters::default(),
-            server: QueueServer::default(),
         }
     }
 
@@ -178,19 +175,21 @@ impl VirtioGpu {
         queue: &mut DeviceQueue<R>,
         memory: &M,
     ) -> Result<Notify, QueueError> {
-        let (card, counts) = (&mut self.card, &mut self.counts);
-        self.server.serve(queue, |chain| {
-            let Some(request) = Request::read(chain, memory) else {
-                counts.refused += 1;
-                return 0;
-            };
-            let answer = card.serve(&request, chain, memory);
-            counts.requests += u64::from(answer.is_ok());
-            counts.refused += u64::from(answer.is_err());
-            // Cursor requests have no response buffer.
-            let written = chain.write(memory, 0, &request.answer(answer));
-            written.map_or(0, |bytes| u32::try_from(bytes).unwrap_or(0))
-        })
+        queue.serve(0, self, memory, &mut (), 0)
+    }
+
+    /// Carries out one request, and returns the length of its response.
+    pub(crate) fn execute<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) -> u32 {
+        let Some(request) = Request::read(chain, memory) else {
+            self.counts.refused += 1;
+            return 0;
+        };
+        let answer = self.card.serve(&request, chain, memory);
+        self.counts.requests += u64::from(answer.is_ok());
+        self.counts.refused += u64::from(answer.is_err());
+        // Cursor requests have no response buffer.
+        let written = chain.write(memory, 0, &request.answer(answer));
+        written.map_or(0, |bytes| u32::try_from(bytes).unwrap_or(0))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Implements the traits through which virtio transports use the device.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use crate::device::VirtioGpu;
 use crate::features::GpuFeatures;
@@ -42,7 +42,7 @@ impl Watcher for () {
     fn before_requests(&mut self, _: &VirtioGpu) {}
 }
 
-impl<W: Watcher + ?Sized> Serve<W> for VirtioGpu {
+impl<W: Watcher + ?Sized> Device<W> for VirtioGpu {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -55,16 +55,17 @@ impl<W: Watcher + ?Sized> Serve<W> for VirtioGpu {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        watcher: &mut W,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
+    fn is_ready(&self, _: u16, _: &W) -> bool {
+        true
+    }
+
+    fn begin_round(&mut self, _: &mut Round, watcher: &mut W) {
         watcher.before_requests(self);
-        self.serve(queue, memory)
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, _: &mut W) -> Handled {
+        let written = self.execute(&request, request.memory());
+        request.complete(written)
     }
 
     fn take_configuration_change(&mut self) -> bool {

@@ -2,7 +2,7 @@
 
 use virtio_gpu::virtqueue::testing::TestRing;
 use virtio_gpu::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use virtio_gpu::virtqueue::{DeviceQueue, DriverQueue, Notify, Segment, Serve, testing};
+use virtio_gpu::virtqueue::{Device, DeviceQueue, DriverQueue, Notify, Segment, testing};
 use virtio_gpu::{
     Area, ENTRIES_MAX, GpuFeatures, InvalidState, MEMORY_MAX, Pointer, RESOURCES_MAX, VirtioGpu,
 };
@@ -283,7 +283,7 @@ fn display_info_and_edid_describe_the_monitor() {
     };
     assert_eq!(config(&machine)[..9], [0, 0, 0, 0, 0, 0, 0, 0, 1]);
     machine.gpu.set_monitor(1024, 768);
-    assert!(Serve::<()>::take_configuration_change(&mut machine.gpu));
+    assert!(Device::<()>::take_configuration_change(&mut machine.gpu));
     assert_eq!(config(&machine)[0], 1);
     machine.gpu.write_config(4, &[1, 0, 0, 0]);
     machine.gpu.write_config(u64::MAX, &[1, 0]);

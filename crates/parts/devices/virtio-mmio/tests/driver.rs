@@ -7,10 +7,10 @@ use virtio_pci::VirtioPci;
 use virtio_pci::pci_config::ConfigSpace;
 use virtqueue::features::{RING_PACKED, RING_RESET, VERSION_1};
 use virtqueue::transport::Transport;
-use virtqueue::vm_memory::GuestMemoryMmap;
+use virtqueue::vm_memory::{GuestMemory, GuestMemoryMmap};
 use virtqueue::{
-    ActiveConfig, AsyncServer, ConfigError, DriverQueue, HostRing, Identity, Request, RequestQueue,
-    Serve, ServeAsync, VirtioDevice, testing,
+    ActiveConfig, ConfigError, Device, DriverQueue, Handled, HostRing, Identity, KeptRequest,
+    Request, Runner, VirtioDevice, testing,
 };
 
 pub(crate) type Memory = Arc<GuestMemoryMmap>;
@@ -49,7 +49,8 @@ pub(crate) struct Holding {
     pub(crate) offered: u64,
     pub(crate) accepted: Option<u64>,
     pub(crate) config: [u8; 4],
-    pub(crate) requests: Vec<Request<Memory>>,
+    pub(crate) can_reset_queues: bool,
+    pub(crate) requests: Vec<KeptRequest<Memory>>,
 }
 
 impl VirtioDevice for Holding {
@@ -74,9 +75,12 @@ impl VirtioDevice for Holding {
     fn reset(&mut self) {
         self.accepted = None;
     }
+    fn can_reset_queues(&self) -> bool {
+        self.can_reset_queues
+    }
 }
 
-impl ServeAsync<Memory> for Holding {
+impl Device<Memory> for Holding {
     fn identity(&self) -> Identity {
         Identity {
             device_type: 42,
@@ -86,8 +90,15 @@ impl ServeAsync<Memory> for Holding {
             config_length: 4,
         }
     }
-    fn notify(&mut self, _: u16, queue: &RequestQueue<Memory>) {
-        self.requests.extend(std::iter::from_fn(|| queue.pop()));
+    fn is_ready(&self, _: u16, _: &Memory) -> bool {
+        true
+    }
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
+        memory: &mut Memory,
+    ) -> Handled {
+        request.keep(memory, |request| self.requests.push(request))
     }
 }
 
@@ -98,7 +109,7 @@ enum Registers {
 
 pub(crate) struct Machine {
     registers: Registers,
-    pub(crate) server: AsyncServer<Holding, Memory>,
+    pub(crate) server: Runner<Holding, Memory>,
     pub(crate) memory: Memory,
     /// The features of the last negotiation.
     features: u64,
@@ -112,6 +123,7 @@ impl Machine {
             offered: VERSION_1 | RING_PACKED | 1,
             accepted: None,
             config: [1, 2, 3, 4],
+            can_reset_queues: true,
             requests: Vec::new(),
         };
         let (identity, rings) = (device.identity(), memory.clone());
@@ -125,7 +137,7 @@ impl Machine {
                 (true, false) => pci(VirtioPci::with_rings(identity, true, ring)),
                 (true, true) => pci(VirtioPci::with_queue_reset(identity, true, ring)),
             },
-            server: AsyncServer::new(device, &memory),
+            server: Runner::new(device, memory.clone()),
             memory,
             features: 0,
             outcome: WriteOutcome::Done,
@@ -145,7 +157,7 @@ impl Machine {
         &mut self,
     ) -> (
         &mut VirtioMmio<Ring, MakeRing>,
-        &mut AsyncServer<Holding, Memory>,
+        &mut Runner<Holding, Memory>,
     ) {
         match &mut self.registers {
             Registers::Mmio(mmio) => (mmio, &mut self.server),
@@ -154,7 +166,7 @@ impl Machine {
     }
 
     pub(crate) fn device(&mut self) -> &mut Holding {
-        self.server.device_mut()
+        &mut self.server.device
     }
 
     pub(crate) fn transport(&mut self) -> &mut Transport<Ring, MakeRing> {
@@ -253,10 +265,10 @@ impl Machine {
 
     /// Serves the queues that were kicked or have completions.
     pub(crate) fn serve(&mut self) {
-        let due = self.transport().take_kicked() | self.server.wants(&());
+        let due = self.transport().take_kicked() | self.server.wants();
         for index in (0..2).filter(|index| due >> index & 1 != 0) {
             if let Some(mut queue) = self.transport().take_queue(index) {
-                let served = (self.server).serve(index, &mut queue, &*self.memory, &mut (), 0);
+                let served = (self.server).serve(index, &mut queue, &*self.memory, 0);
                 self.transport().return_queue(index, queue, served.ok());
             }
         }
@@ -264,7 +276,7 @@ impl Machine {
 
     pub(crate) fn drain(&mut self, index: u16) {
         let mut queue = self.transport().take_queue(index).unwrap();
-        let drained = (self.server).drain(index, &mut queue, &*self.memory, &mut ());
+        let drained = (self.server).drain(index, &mut queue, &*self.memory, 0);
         self.transport().return_queue(index, queue, drained.ok());
     }
 
@@ -273,7 +285,7 @@ impl Machine {
         &mut self,
         queue: u32,
         driver: &mut DriverQueue<Ring>,
-    ) -> Option<Request<Memory>> {
+    ) -> Option<KeptRequest<Memory>> {
         driver.add(&[], &[testing::segment(0x8000, 8)]).unwrap();
         let _ = driver.publish().unwrap();
         self.kick(queue);

@@ -2,7 +2,7 @@
 
 use virtio_mmio::{InvalidState, VirtioMmio, VirtioMmioState, WriteOutcome};
 use virtqueue::features::{ACCESS_PLATFORM, RING_RESET, VERSION_1};
-use virtqueue::{HostRing, Identity, Notify, Serve, testing, transport};
+use virtqueue::{Device, HostRing, Identity, Notify, testing, transport};
 
 use crate::driver::*;
 
@@ -40,7 +40,7 @@ fn device_identifies_itself_and_has_no_shared_memory() {
 fn translated_device_offers_access_platform() {
     let Machine { server, memory, .. } = Machine::on_mmio();
     let ring = |config: &_| HostRing::new(config, &*memory);
-    let mut mmio = VirtioMmio::new(server.identity(), ring).translated();
+    let mut mmio = VirtioMmio::new(server.device.identity(), ring).translated();
     mmio.transport_mut().device_feature_select = 1;
     let offered = mmio.transport_mut().device_features(&server);
     assert_ne!(u64::from(offered) << 32 & ACCESS_PLATFORM, 0);
@@ -120,15 +120,15 @@ fn queue_is_not_accessed_while_it_is_not_ready() {
 
 #[test]
 fn device_that_cannot_reset_a_queue_needs_a_reset_after_a_stop() {
-    // Without its `AsyncServer`, the device cannot reset queues.
     let machine = &mut Machine::on_mmio();
+    machine.device().can_reset_queues = false;
     machine.start(VERSION_1);
     machine.set(DEVICE_FEATURES_SEL, 1);
     let (mmio, server) = machine.mmio();
-    let offered = mmio.transport_mut().device_features(server.device());
+    let offered = mmio.transport_mut().device_features(server);
     assert_eq!(u64::from(offered) << 32 & RING_RESET, 0);
     for ready in [0, 1] {
-        let outcome = mmio.write(0x44, &[ready, 0, 0, 0], server.device_mut());
+        let outcome = mmio.write(0x44, &[ready, 0, 0, 0], server);
         assert_eq!(outcome, WriteOutcome::Done);
         assert!(mmio.transport_mut().queue(1).is_none());
     }

@@ -1,6 +1,8 @@
 //! The requirements of virtio 1.3, chapters 2 and 3. Each test runs on MMIO and on PCI.
 
-use virtqueue::features::{ACCESS_PLATFORM, RING_PACKED, RING_RESET, VERSION_1};
+use virtqueue::features::{
+    ACCESS_PLATFORM, EVENT_IDX, INDIRECT_DESC, RING_PACKED, RING_RESET, VERSION_1,
+};
 use virtqueue::{Chain, Notify, testing};
 
 use crate::driver::*;
@@ -96,7 +98,10 @@ fn only_offered_features_are_accepted_and_again_after_a_reset() {
 fn device_cannot_offer_a_feature_that_the_transport_lacks() {
     for mut machine in Machine::both(false) {
         machine.device().offered = VERSION_1 | ACCESS_PLATFORM | RING_RESET | 1 << 37 | 1 << 41;
-        assert_eq!(machine.offered(), VERSION_1);
+        assert_eq!(
+            machine.offered(),
+            VERSION_1 | INDIRECT_DESC | EVENT_IDX | RING_PACKED
+        );
         machine.transport().offer(ACCESS_PLATFORM);
         assert!(!machine.negotiate(VERSION_1));
         assert!(machine.negotiate(VERSION_1 | ACCESS_PLATFORM));

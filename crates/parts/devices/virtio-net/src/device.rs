@@ -1,8 +1,8 @@
 //! The device: its features, its configuration and its commands.
 
+use virtqueue::Chain;
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, QueueError, QueueServer, Ring};
 
 use crate::coalesce::Joiner;
 use crate::control::{Ack, Filter};
@@ -26,7 +26,6 @@ pub struct VirtioNet {
     pub(crate) flows: Flows,
     pub(crate) joiner: Joiner,
     /// Scratch space, reused to avoid allocations.
-    control: QueueServer,
     pub(crate) packet: Vec<u8>,
     pub(crate) segment: Vec<u8>,
     pub(crate) counts: NetCounters,
@@ -104,7 +103,6 @@ impl VirtioNet {
             active: 1,
             flows: Flows::default(),
             joiner: Joiner::default(),
-            control: QueueServer::default(),
             packet: Vec::new(),
             segment: Vec::new(),
             counts: NetCounters::default(),
@@ -154,7 +152,7 @@ impl VirtioNet {
         true
     }
 
-    /// Resets the device, and drops all buffers taken from the driver.
+    /// Resets the device.
     pub fn reset(&mut self) {
         self.features.reset();
         self.filter = Filter::new(self.mac, false);
@@ -198,23 +196,8 @@ impl VirtioNet {
         &self.filter
     }
 
-    /// Executes the commands in the control queue. Returns whether to interrupt the driver.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the driver violated the queue protocol: the device needs a reset.
-    pub fn control<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-    ) -> Result<Notify, QueueError> {
-        let mut server = std::mem::take(&mut self.control);
-        let served = server.serve(queue, |chain| self.command(chain, memory));
-        self.control = server;
-        served
-    }
-
-    fn command<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) -> u32 {
+    /// Executes a command of the control queue, and returns the length of its answer.
+    pub(crate) fn command<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) -> u32 {
         self.counts.commands += 1;
         let length = usize::try_from(chain.readable_bytes()).unwrap_or(usize::MAX);
         let mut bytes = vec![0; length.min(COMMAND_MAX)];

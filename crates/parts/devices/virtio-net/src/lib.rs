@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod cable;
 mod checksum;
 mod coalesce;
 mod control;
@@ -15,11 +16,10 @@ mod state;
 mod transmit;
 mod virtio;
 
+pub use cable::Cable;
 pub use coalesce::{Joined, Joiner, Offload};
 pub use control::{Ack, Filter};
 pub use device::{NetCounters, PACKET_MAX, VirtioNet};
 pub use features::NetFeatures;
-pub use receive::RxOutcome;
-pub use state::{HeldChains, InvalidPairs, InvalidState, NetState, PairState, PairsState};
-pub use virtio::Cable;
+pub use state::{InvalidPairs, InvalidState, NetState, PairState, PairsState};
 pub use virtqueue;

@@ -1,7 +1,5 @@
 //! Pairs of receive and transmit queues, and the selection of a pair for a frame.
 
-use virtqueue::{Chain, DeviceQueue, Head, QueueError, Ring};
-
 use crate::control::Ack;
 use crate::device::VirtioNet;
 use crate::features::NetFeatures;
@@ -9,11 +7,6 @@ use crate::features::NetFeatures;
 /// The device's state for a queue pair.
 #[derive(Debug)]
 pub(crate) struct Pair {
-    /// Receive chains that were already popped for a frame that needs still more buffers.
-    pub(crate) stash: Vec<(Head, Chain)>,
-    /// Reused storage: a chain is as long as its queue.
-    pub(crate) spare: Vec<Chain>,
-    pub(crate) transmit: Option<Chain>,
     /// Whether kicks for receive buffers are enabled: initially, and after there were too few.
     pub(crate) waits_for_buffers: bool,
     /// Whether a call reached its limit with packets left in the transmit queue.
@@ -23,31 +16,9 @@ pub(crate) struct Pair {
 impl Default for Pair {
     fn default() -> Self {
         Self {
-            stash: Vec::new(),
-            spare: Vec::new(),
-            transmit: None,
             waits_for_buffers: true,
             transmit_pending: false,
         }
-    }
-}
-
-impl Pair {
-    /// Moves the next receive chain to the stash. Returns its size, or `None` for an empty queue.
-    pub(crate) fn pop_to_stash<R: Ring>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-    ) -> Result<Option<u64>, QueueError> {
-        // Reuse a spare chain's storage if there is one, to avoid an allocation.
-        let chain = self.spare.pop();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let Some(head) = queue.pop(&mut chain)? else {
-            self.spare.push(chain);
-            return Ok(None);
-        };
-        let bytes = chain.writable_bytes();
-        self.stash.push((head, chain));
-        Ok(Some(bytes))
     }
 }
 
@@ -70,26 +41,6 @@ impl VirtioNet {
     #[must_use]
     pub fn pair_for(&self, frame: &[u8]) -> u16 {
         self.flows.find(frame, self.active)
-    }
-
-    /// Returns to `queue` the receive chains that are held for a frame that is still waiting for
-    /// more buffers, so that the device and the queue can be saved. The chains are popped again
-    /// when the frame is retried.
-    pub fn put_back<R: Ring>(&mut self, queue: &mut DeviceQueue<R>) {
-        self.put_back_on(0, queue);
-    }
-
-    /// Like [`put_back`](Self::put_back), for a pair.
-    ///
-    /// # Panics
-    ///
-    /// If the pair does not exist, or `queue` is not its receive queue.
-    pub fn put_back_on<R: Ring>(&mut self, pair: u16, queue: &mut DeviceQueue<R>) {
-        let pair = &mut self.pairs[usize::from(pair)];
-        while let Some((head, chain)) = pair.stash.pop() {
-            queue.put_back(head);
-            pair.spare.push(chain);
-        }
     }
 
     /// `VIRTIO_NET_CTRL_MQ_VQ_PAIRS_SET`.

@@ -69,15 +69,6 @@ pub enum InvalidPairs {
     Net(#[from] InvalidState),
 }
 
-/// The error returned when the device holds receive chains for a frame that is waiting for more
-/// buffers. Call [`VirtioNet::put_back`] to return the chains to their queue before saving.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{count} receive chains are held for the next frame")]
-pub struct HeldChains {
-    /// Number of chains.
-    pub count: usize,
-}
-
 /// Why a saved state was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidState {
@@ -100,39 +91,29 @@ pub enum InvalidState {
 
 impl VirtioNet {
     /// Returns the state of a device with one pair of queues.
-    ///
-    /// # Errors
-    ///
-    /// Fails while receive chains are held; call [`put_back`](Self::put_back) first.
-    pub fn state(&self) -> Result<NetState, HeldChains> {
-        match self.pairs.iter().map(|pair| pair.stash.len()).sum() {
-            0 => Ok(NetState {
-                features: self.features(),
-                filter: self.filter.clone(),
-                link: self.link,
-                waits_for_buffers: self.pairs[0].waits_for_buffers,
-                transmit_pending: self.pairs[0].transmit_pending,
-            }),
-            count => Err(HeldChains { count }),
+    #[must_use]
+    pub fn state(&self) -> NetState {
+        NetState {
+            features: self.features(),
+            filter: self.filter.clone(),
+            link: self.link,
+            waits_for_buffers: self.pairs[0].waits_for_buffers,
+            transmit_pending: self.pairs[0].transmit_pending,
         }
     }
 
     /// Returns the state of a device with any number of pairs.
-    ///
-    /// # Errors
-    ///
-    /// Fails while receive chains are held; call [`put_back_on`](Self::put_back_on) for each pair
-    /// first.
-    pub fn pairs_state(&self) -> Result<PairsState, HeldChains> {
+    #[must_use]
+    pub fn pairs_state(&self) -> PairsState {
         let others = self.pairs[1..].iter().map(|pair| PairState {
             waits_for_buffers: pair.waits_for_buffers,
             transmit_pending: pair.transmit_pending,
         });
-        Ok(PairsState {
-            net: self.state()?,
+        PairsState {
+            net: self.state(),
             active: self.active,
             others: others.collect(),
-        })
+        }
     }
 
     /// Restores a saved state, replacing the current one.

@@ -1,17 +1,32 @@
 //! Transmission of the driver's packets.
 
-use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
+use std::collections::VecDeque;
 
+use virtqueue::vm_memory::GuestMemory;
+use virtqueue::{Chain, DeviceQueue, Notify, QueueError, Ring};
+
+use crate::cable::Cable;
 use crate::device::{PACKET_MAX, VirtioNet};
 use crate::features::NetFeatures;
 use crate::header::{GSO_TCPV4, Header, LENGTH};
 use crate::offload::finish;
 
-/// The receiver of transmitted frames.
-pub(crate) struct Sink<'a> {
-    pub(crate) accepts_large_tcp: bool,
-    pub(crate) send: &'a mut dyn FnMut(&[u8]),
+/// A cable that passes the driver's frames to a function, and has none for it.
+struct Sink<'a> {
+    send: &'a mut dyn FnMut(&[u8]),
+    waiting: VecDeque<Vec<u8>>,
+}
+
+impl Cable for Sink<'_> {
+    fn send(&mut self, frame: &[u8], _: u64) {
+        (self.send)(frame);
+    }
+
+    fn waiting(&self) -> &VecDeque<Vec<u8>> {
+        &self.waiting
+    }
+
+    fn forget(&mut self, _: usize) {}
 }
 
 impl VirtioNet {
@@ -29,7 +44,7 @@ impl VirtioNet {
         pair.is_some_and(|pair| pair.transmit_pending)
     }
 
-    /// Sends the driver's packets and returns their buffers, then enables kicks. Returns whether to
+    /// Sends the packets of the first pair and returns their buffers, then enables kicks. Returns whether to
     /// interrupt the driver.
     ///
     /// # Errors
@@ -41,78 +56,17 @@ impl VirtioNet {
         memory: &M,
         send: &mut dyn FnMut(&[u8]),
     ) -> Result<Notify, QueueError> {
-        self.transmit_on(0, queue, memory, send)
+        let waiting = VecDeque::new();
+        queue.serve(1, self, memory, &mut Sink { send, waiting }, 0)
     }
 
-    /// Like [`transmit`](Self::transmit), for a pair.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the driver violated the queue protocol: the device needs a reset.
-    ///
-    /// # Panics
-    ///
-    /// If the pair does not exist.
-    pub fn transmit_on<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        pair: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        send: &mut dyn FnMut(&[u8]),
-    ) -> Result<Notify, QueueError> {
-        self.transmit_to(
-            pair,
-            queue,
-            memory,
-            &mut Sink {
-                accepts_large_tcp: false,
-                send,
-            },
-        )
-    }
-
-    pub(crate) fn transmit_to<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        pair: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        sink: &mut Sink<'_>,
-    ) -> Result<Notify, QueueError> {
-        let chain = self.pairs[usize::from(pair)].transmit.take();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let served = self.send_all(pair, queue, &mut chain, memory, sink);
-        let pair = &mut self.pairs[usize::from(pair)];
-        pair.transmit = Some(chain);
-        pair.transmit_pending = served? == Pending::More;
-        Ok(queue.flush()?)
-    }
-
-    fn send_all<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        pair: u16,
-        queue: &mut DeviceQueue<R>,
-        chain: &mut Chain,
-        memory: &M,
-        sink: &mut Sink<'_>,
-    ) -> Result<Pending, QueueError> {
-        // Process at most one ring size of requests, so that a driver that keeps adding requests
-        // cannot keep the device in this loop.
-        let limit = queue.config().config().size;
-        queue.treat_tables_as_readable();
-        queue.disable_kicks()?;
-        queue.serve(chain, limit, |chain| {
-            self.send_packet(pair, chain, memory, sink);
-            0
-        })?;
-        queue.enable_kicks()
-    }
-
-    fn send_packet<M: GuestMemory + ?Sized>(
+    pub(crate) fn send_packet<M: GuestMemory + ?Sized>(
         &mut self,
         pair: u16,
         chain: &Chain,
         memory: &M,
-        sink: &mut Sink<'_>,
+        cable: &mut impl Cable,
+        now: u64,
     ) {
         let length = usize::try_from(chain.readable_bytes()).unwrap_or(usize::MAX);
         let mut header = [0; LENGTH];
@@ -133,7 +87,7 @@ impl VirtioNet {
         if !self.features().contains(NetFeatures::CSUM) {
             header.flags = 0;
         }
-        if sink.accepts_large_tcp
+        if cable.accepts_large_tcp()
             && header.segmentation == GSO_TCPV4
             && self.packet.len() <= ADDRESSES_AND_TYPE + usize::from(u16::MAX)
         {
@@ -144,7 +98,7 @@ impl VirtioNet {
             counts.tx_frames += 1;
             counts.tx_bytes += frame.len() as u64;
             if link {
-                (sink.send)(frame);
+                cable.send(frame, now);
             }
         });
         self.counts.tx_packets += u64::from(finished);

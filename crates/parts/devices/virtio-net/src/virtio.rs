@@ -1,33 +1,11 @@
 //! Implements the traits through which virtio transports use the device.
 
-use std::collections::VecDeque;
-
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
-use crate::coalesce::Offload;
+use crate::cable::Cable;
 use crate::device::VirtioNet;
 use crate::features::NetFeatures;
-use crate::receive::RxOutcome;
-use crate::transmit::Sink;
-
-/// The network that the device is connected to. Frames have no frame check sequence.
-pub trait Cable {
-    /// Sends a frame of the driver.
-    fn send(&mut self, frame: &[u8], now: u64);
-
-    /// Whether [`send`](Self::send) takes TCP segments over IPv4 of up to 64 KiB, regardless of the
-    /// MTU. That saves their segmentation for a backend that terminates the connections itself.
-    fn accepts_large_tcp(&self) -> bool {
-        false
-    }
-
-    /// Pending frames for the driver, in order.
-    fn waiting(&self) -> &VecDeque<Vec<u8>>;
-
-    /// Removes the first `count` pending frames, which were delivered or dropped.
-    fn forget(&mut self, count: usize);
-}
 
 impl VirtioDevice for VirtioNet {
     fn offered(&self) -> u64 {
@@ -51,20 +29,15 @@ impl VirtioDevice for VirtioNet {
     }
 
     fn reset_queue(&mut self, index: u16) {
-        let is_control = index == self.control_queue();
-        match self.pairs.get_mut(usize::from(index / 2)) {
-            Some(_) if is_control => {}
-            Some(pair) if index % 2 == 1 => pair.transmit_pending = false,
-            Some(pair) => {
-                pair.stash.clear();
-                pair.waits_for_buffers = true;
-            }
-            None => {}
+        match self.queue_kind(index) {
+            QueueKind::Receive(pair) => self.pairs[usize::from(pair)].waits_for_buffers = true,
+            QueueKind::Transmit(pair) => self.pairs[usize::from(pair)].transmit_pending = false,
+            QueueKind::Control | QueueKind::Unused => {}
         }
     }
 }
 
-impl<C: Cable> Serve<C> for VirtioNet {
+impl<C: Cable> Device<C> for VirtioNet {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -75,44 +48,56 @@ impl<C: Cable> Serve<C> for VirtioNet {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        cable: &mut C,
-        now: u64,
-    ) -> Result<Notify, QueueError> {
-        let pair = index / 2;
-        if index == self.control_queue() {
-            self.control(queue, memory)
-        } else if pair >= self.pairs() {
-            Ok(Notify::Idle)
-        } else if index % 2 == 1 {
-            let mut sink = Sink {
-                accepts_large_tcp: cable.accepts_large_tcp(),
-                send: &mut |frame| cable.send(frame, now),
-            };
-            self.transmit_to(pair, queue, memory, &mut sink)
-        } else {
-            let delivered = self.deliver_for(pair, queue, memory, cable);
-            // Publish the frames that were delivered before the driver's error.
-            let notify = self.flush_receive(queue)?;
-            delivered.map(|()| notify)
+    fn is_ready(&self, queue: u16, cable: &C) -> bool {
+        match self.queue_kind(queue) {
+            QueueKind::Receive(pair) => self.next_frame(pair, cable).is_some(),
+            QueueKind::Transmit(_) | QueueKind::Control => true,
+            QueueKind::Unused => false,
         }
     }
 
-    fn drain<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        _: &M,
-        _: &mut C,
-    ) -> Result<Notify, QueueError> {
-        if index != self.control_queue() && index.is_multiple_of(2) && index / 2 < self.pairs() {
-            self.put_back_on(index / 2, queue);
+    fn begin_round(&mut self, round: &mut Round, cable: &mut C) {
+        match self.queue_kind(round.queue()) {
+            QueueKind::Receive(pair) => {
+                round.timing.leaves_kicks = true;
+                self.drop_unwanted(pair, cable);
+            }
+            QueueKind::Transmit(_) => round.treat_tables_as_readable(),
+            QueueKind::Control => {}
+            QueueKind::Unused => round.timing.leaves_kicks = true,
         }
-        Ok(Notify::Idle)
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        mut request: Request<'_, M>,
+        cable: &mut C,
+    ) -> Handled {
+        match self.queue_kind(request.queue()) {
+            QueueKind::Receive(pair) => self.receive(pair, request, cable),
+            QueueKind::Transmit(pair) => {
+                let now = request.round().now();
+                self.send_packet(pair, &request, request.memory(), cable, now);
+                request.complete(0)
+            }
+            QueueKind::Control => {
+                let written = self.command(&request, request.memory());
+                request.complete(written)
+            }
+            QueueKind::Unused => request.put_back(),
+        }
+    }
+
+    fn end_round(&mut self, round: &Round, _: &mut C) {
+        match self.queue_kind(round.queue()) {
+            QueueKind::Receive(pair) => {
+                self.pairs[usize::from(pair)].waits_for_buffers = round.timing.has_kicks_enabled;
+            }
+            QueueKind::Transmit(pair) => {
+                self.pairs[usize::from(pair)].transmit_pending = round.has_requests_left();
+            }
+            QueueKind::Control | QueueKind::Unused => {}
+        }
     }
 
     /// Returns the transmit queues with pending packets, and the receive queue for the first
@@ -134,59 +119,20 @@ impl VirtioNet {
         2 * self.pair_for(frame)
     }
 
-    /// Delivers pending frames in order, until a frame belongs to another pair or the pair runs out
-    /// of buffers. In the latter case, the driver kicks when it adds buffers.
-    fn deliver_for<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        pair: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        cable: &mut impl Cable,
-    ) -> Result<(), QueueError> {
-        while let Some(first) = cable.waiting().front()
-            && self.pair_for(first) == pair
-        {
-            let delivered = self.deliver_first(pair, queue, memory, cable.waiting());
-            // Remove the delivered frames. On a queue error, drop the frame that was being
-            // delivered.
-            cable.forget(*delivered.as_ref().unwrap_or(&1));
-            if delivered? == 0 {
-                break;
-            }
+    fn queue_kind(&self, queue: u16) -> QueueKind {
+        match queue / 2 {
+            _ if queue == self.control_queue() => QueueKind::Control,
+            pair if pair >= self.pairs() => QueueKind::Unused,
+            pair if queue.is_multiple_of(2) => QueueKind::Receive(pair),
+            pair => QueueKind::Transmit(pair),
         }
-        Ok(())
     }
+}
 
-    /// Delivers as many of the first frames as can be merged into one packet; returns the number of
-    /// frames that were delivered or dropped.
-    fn deliver_first<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        pair: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        waiting: &VecDeque<Vec<u8>>,
-    ) -> Result<usize, QueueError> {
-        // Check for a free buffer before merging, because merging verifies and copies up to 64 KiB,
-        // which is too slow to repeat on each poll of an empty queue.
-        if waiting.len() > 1 && !self.may_deliver(pair, queue, &waiting[0])? {
-            let outcome = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE)?;
-            return Ok(usize::from(outcome != RxOutcome::NoBuffers));
-        }
-        let mut joiner = std::mem::take(&mut self.joiner);
-        // Merged frames belong to one flow, and so to one pair.
-        let joined = joiner.join(waiting.iter().map(Vec::as_slice), self.features());
-        let mut gone = joined.count;
-        let mut received = self.receive_on(pair, queue, memory, joined.packet, joined.offload);
-        if gone > 1 && received == Ok(RxOutcome::NoBuffers) {
-            // Fall back to the first frame alone, because a short ring may never have room for the
-            // merged packet.
-            gone = 1;
-            received = self.receive_on(pair, queue, memory, &waiting[0], Offload::NONE);
-        }
-        self.joiner = joiner;
-        Ok(match received? {
-            RxOutcome::NoBuffers => 0,
-            _ => gone,
-        })
-    }
+/// The purpose of a queue, with the number of its pair.
+enum QueueKind {
+    Receive(u16),
+    Transmit(u16),
+    Control,
+    Unused,
 }

@@ -1,46 +1,17 @@
 //! The device, used through the transports' interface.
 
-use std::collections::VecDeque;
-
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtio_net::virtqueue::{Notify, Segment, Serve};
-use virtio_net::{Cable, NetFeatures, VirtioNet};
+use virtio_net::virtqueue::{Device, Notify, Segment};
+use virtio_net::{NetFeatures, VirtioNet};
 
 use crate::coalesce::{LARGE, segments};
-use crate::common::{BUFFERS, Machine, assert_checksums, frame, header, memory, tcp4};
-
-#[derive(Default)]
-struct TestCable {
-    sent: Vec<(usize, u64)>,
-    last_sent: Vec<u8>,
-    accepts_large_tcp: bool,
-    waiting: VecDeque<Vec<u8>>,
-}
-
-impl Cable for TestCable {
-    fn send(&mut self, frame: &[u8], now: u64) {
-        self.sent.push((frame.len(), now));
-        self.last_sent = frame.to_vec();
-    }
-
-    fn accepts_large_tcp(&self) -> bool {
-        self.accepts_large_tcp
-    }
-
-    fn waiting(&self) -> &VecDeque<Vec<u8>> {
-        &self.waiting
-    }
-
-    fn forget(&mut self, count: usize) {
-        self.waiting.drain(..count);
-    }
-}
+use crate::common::{BUFFERS, Machine, TestCable, assert_checksums, frame, header, memory, tcp4};
 
 fn serve(machine: &mut Machine<'_>, index: u16, cable: &mut TestCable) -> Notify {
     let Machine {
         net, queue, memory, ..
     } = machine;
-    net.serve(index, queue, *memory, cable, 7).unwrap()
+    queue.serve(index, net, *memory, cable, 7).unwrap()
 }
 
 #[test]
@@ -91,7 +62,7 @@ fn transmit_reaches_backend() {
     let _ = machine.driver.publish().unwrap();
     assert_eq!(serve(&mut machine, 1, &mut cable), Notify::Send);
     assert_eq!(cable.sent, [(60, 7)]);
-    let identity = Serve::<TestCable>::identity(&machine.net);
+    let identity = Device::<TestCable>::identity(&machine.net);
     assert_eq!(
         (identity.device_type, identity.queues),
         (VirtioNet::DEVICE_TYPE, 3)

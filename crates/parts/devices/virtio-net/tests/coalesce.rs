@@ -1,10 +1,10 @@
 //! Merged segments for the driver.
 
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtio_net::{Joiner, NetFeatures, Offload, RxOutcome};
+use virtio_net::{Joiner, NetFeatures, Offload};
 
 use crate::common::{
-    BUFFERS, Machine, assert_checksums, frame, header, memory, ones_complement_sum, tcp4,
+    BUFFERS, Machine, RxOutcome, assert_checksums, frame, header, memory, ones_complement_sum, tcp4,
 };
 
 pub(crate) const LARGE: [NetFeatures; 4] = [

@@ -2,11 +2,11 @@
 
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress};
 use virtio_net::virtqueue::{ChainError, Notify, QueueError, Segment};
-use virtio_net::{HeldChains, InvalidState, NetFeatures, NetState, RxOutcome, VirtioNet};
+use virtio_net::{InvalidState, NetFeatures, NetState, VirtioNet};
 
 use crate::common::{
-    BUFFERS, MAC, Machine, assert_checksums, frame, header, memory, ones_complement_sum, tcp4,
-    union,
+    BUFFERS, MAC, Machine, RxOutcome, assert_checksums, control, frame, header, memory,
+    ones_complement_sum, tcp4, union,
 };
 
 #[test]
@@ -397,18 +397,18 @@ fn restored_device_resumes() {
     ];
     let mut machine = Machine::new(&memory, &control);
     assert_eq!(machine.command(&[2, 0, 7, 0]), 0, "VLAN 7");
-    let state = machine.net.state().unwrap();
+    let state = machine.net.state();
     let json = serde_json::to_string(&state).unwrap();
     let mut other = VirtioNet::new([0; 6], NetFeatures::ALL);
     other.restore(serde_json::from_str(&json).unwrap()).unwrap();
-    assert_eq!(other.state(), Ok(state));
+    assert_eq!(other.state(), state);
     assert_eq!(other.filter(), machine.net.filter());
     assert_eq!(other.features(), machine.net.features());
 }
 
 #[test]
 fn a_forged_state_is_refused() {
-    let state = VirtioNet::new(MAC, NetFeatures::ALL).state().unwrap();
+    let state = VirtioNet::new(MAC, NetFeatures::ALL).state();
     let mut net = VirtioNet::new(MAC, NetFeatures::VERSION_1);
     let features = union(&[NetFeatures::CSUM]);
     let refused = net.restore(NetState {
@@ -425,15 +425,6 @@ fn a_forged_state_is_refused() {
     forged.filter.vlans = Some([1].into());
     assert_eq!(net.restore(forged), Err(InvalidState::Vlans));
     net.restore(state).unwrap();
-}
-
-#[test]
-fn saving_state_fails_while_receive_chains_are_held() {
-    let memory = memory();
-    let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF]);
-    machine.add_receive_buffers(&[64]);
-    assert_eq!(machine.receive(&frame(500)), RxOutcome::NoBuffers);
-    assert_eq!(machine.net.state(), Err(HeldChains { count: 1 }));
 }
 
 /// The driver adds a command while the device serves the previous one.
@@ -465,7 +456,7 @@ fn concurrent_control_command_is_executed_or_causes_a_new_kick() {
             });
             let mut queue = DeviceQueue::new(&config, ring);
             while kicked.take() {
-                let _ = machine.net.control(&mut queue, &memory).unwrap();
+                let _ = control(&mut machine.net, &mut queue, &memory).unwrap();
             }
             assert_eq!(machine.net.counts().commands, 2, "{layout:?} {moment}");
         }
@@ -494,7 +485,7 @@ fn empty_buffers_are_returned_without_a_frame() {
     assert_eq!(sent, Ok(Notify::Send));
     testing::make_available(&memory, &config, 0);
     assert_eq!(
-        machine.net.control(&mut machine.queue, &memory),
+        control(&mut machine.net, &mut machine.queue, &memory),
         Ok(Notify::Send)
     );
     assert_eq!(testing::used_elements(&memory, &config), [(0, 0); 3]);

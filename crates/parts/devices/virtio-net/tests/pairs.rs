@@ -3,9 +3,9 @@
 use virtio_net::virtqueue::testing::TestRing;
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtio_net::virtqueue::{DeviceQueue, DriverQueue, Segment, testing};
-use virtio_net::{InvalidPairs, NetFeatures, Offload, PairsState, RxOutcome, VirtioNet};
+use virtio_net::{InvalidPairs, NetFeatures, Offload, PairsState, VirtioNet};
 
-use crate::common::{BUFFERS, MAC, memory, tcp4, union};
+use crate::common::{BUFFERS, MAC, RxOutcome, TestCable, control, memory, tcp4, union};
 
 struct Machine<'m> {
     net: VirtioNet,
@@ -48,13 +48,10 @@ impl<'m> Machine<'m> {
             .add(&[Segment { address, length }], &[])
             .unwrap();
         let _ = self.drivers[index].publish().unwrap();
-        let mut sent = 0;
-        let queue = &mut self.queues[index];
-        let _ = self
-            .net
-            .transmit_on(pair, queue, self.memory, &mut |_| sent += 1)
-            .unwrap();
-        assert_eq!(sent, 1);
+        let mut cable = TestCable::default();
+        let served =
+            self.queues[index].serve(2 * pair + 1, &mut self.net, self.memory, &mut cable, 0);
+        assert!(served.is_ok() && cable.sent.len() == 1);
         self.drivers[index].take_used().unwrap().unwrap();
     }
 
@@ -72,10 +69,7 @@ impl<'m> Machine<'m> {
         };
         self.drivers[index].add(&[command], &[ack]).unwrap();
         let _ = self.drivers[index].publish().unwrap();
-        let _ = self
-            .net
-            .control(&mut self.queues[index], self.memory)
-            .unwrap();
+        let _ = control(&mut self.net, &mut self.queues[index], self.memory).unwrap();
         self.drivers[index].take_used().unwrap().unwrap();
         self.memory.read_obj(ack.address).unwrap()
     }
@@ -188,12 +182,7 @@ fn queue_pairs_receive_frames_independently() {
     }
     let receive = |machine: &mut Machine<'_>, pair: u16| {
         let queue = &mut machine.queues[usize::from(2 * pair)];
-        let outcome = machine
-            .net
-            .receive_on(pair, queue, &memory, &back, Offload::NONE)
-            .unwrap();
-        let _ = machine.net.flush_receive(queue).unwrap();
-        outcome
+        crate::common::receive(&mut machine.net, pair, queue, &memory, &back, Offload::NONE)
     };
     assert_eq!(receive(&mut machine, 1), RxOutcome::NoBuffers);
     assert_eq!(receive(&mut machine, 0), RxOutcome::NoBuffers);
@@ -212,14 +201,14 @@ fn state_of_every_queue_pair_is_saved() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 3);
     assert_eq!(machine.use_pairs(3), 0);
-    let state = machine.net.pairs_state().unwrap();
+    let state = machine.net.pairs_state();
     assert_eq!((state.active, state.others.len()), (3, 2));
     let json = serde_json::to_string(&state).unwrap();
     let mut other = VirtioNet::with_pairs([0; 6], NetFeatures::ALL, 3);
     other
         .restore_pairs(serde_json::from_str(&json).unwrap())
         .unwrap();
-    assert_eq!(other.pairs_state().unwrap(), state);
+    assert_eq!(other.pairs_state(), state);
     assert_eq!((other.active_pairs(), other.control_queue()), (3, 6));
 
     let mut fewer = VirtioNet::with_pairs([0; 6], NetFeatures::ALL, 2);

@@ -2,12 +2,12 @@
 
 use virtio_net::virtqueue::vm_memory::GuestAddress;
 use virtio_net::virtqueue::{HostRing, Segment};
-use virtio_net::{HeldChains, NetFeatures, RxOutcome, VirtioNet};
+use virtio_net::{NetFeatures, VirtioNet};
 
-use crate::common::{MAC, Machine, frame, memory};
+use crate::common::{MAC, Machine, RxOutcome, frame, memory};
 
 #[test]
-fn held_receive_chains_survive_save() {
+fn frame_that_waits_for_more_chains_survives_a_save() {
     for extra in [
         NetFeatures::EVENT_IDX,
         NetFeatures::RING_PACKED,
@@ -18,11 +18,7 @@ fn held_receive_chains_survive_save() {
         let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF, extra]);
         machine.add_receive_buffers(&[300, 200]);
         assert_eq!(machine.receive(&frame(900)), RxOutcome::NoBuffers);
-        assert_eq!(machine.net.state(), Err(HeldChains { count: 2 }));
-        assert!(machine.queue.state().is_err());
-        machine.net.put_back(&mut machine.queue);
-        machine.net.put_back(&mut machine.queue);
-        let (net, queue) = (machine.net.state().unwrap(), machine.queue.state().unwrap());
+        let (net, queue) = (machine.net.state(), machine.queue.state().unwrap());
 
         machine.net = VirtioNet::new(MAC, NetFeatures::ALL);
         machine.net.restore(net).unwrap();

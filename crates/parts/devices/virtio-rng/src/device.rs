@@ -2,9 +2,10 @@
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
+use virtqueue::{Chain, DeviceQueue, Notify, QueueError, Ring};
 
 use crate::features::RngFeatures;
+use crate::source::Source;
 
 /// An entropy device without a transport: the queue and the source are passed to each call.
 #[derive(Debug)]
@@ -13,7 +14,6 @@ pub struct VirtioRng {
     /// Whether the last call stopped at its batch limit and left requests in the queue.
     pub(crate) pending: bool,
     /// Scratch space, reused to avoid allocations.
-    chain: Option<Chain>,
     bytes: Vec<u8>,
     counts: RngCounters,
 }
@@ -44,7 +44,6 @@ impl VirtioRng {
         Self {
             features: Negotiated::new(offered.known()),
             pending: false,
-            chain: None,
             bytes: Vec::new(),
             counts: RngCounters::default(),
         }
@@ -73,7 +72,6 @@ impl VirtioRng {
     pub fn reset(&mut self) {
         self.features.reset();
         self.pending = false;
-        self.chain = None;
     }
 
     /// Reads the configuration: zeros.
@@ -109,29 +107,20 @@ impl VirtioRng {
         memory: &M,
         source: &mut dyn FnMut(&mut [u8]),
     ) -> Result<Notify, QueueError> {
-        let mut chain = self
-            .chain
-            .take()
-            .unwrap_or_else(|| Chain::new(queue.config()));
-        queue.disable_kicks()?;
-        let served = queue.serve(&mut chain, CHAINS, |chain| self.fill(chain, memory, source));
-        self.chain = Some(chain);
-        served?;
-        self.pending = queue.enable_kicks()? == Pending::More;
-        Ok(queue.flush()?)
+        queue.serve(0, self, memory, source, 0)
     }
 
-    fn fill<M: GuestMemory + ?Sized>(
+    pub(crate) fn fill<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
-        source: &mut dyn FnMut(&mut [u8]),
+        source: &mut (impl Source + ?Sized),
     ) -> u32 {
         self.counts.requests += 1;
         // Section 5.4.6.2 requires at least one byte, so the device need not fill a large buffer.
         let room = usize::try_from(chain.writable_bytes()).unwrap_or(usize::MAX);
         self.bytes.resize(room.min(CHAIN_MAX), 0);
-        source(&mut self.bytes);
+        source.fill(&mut self.bytes);
         let written = chain.write(memory, 0, &self.bytes).unwrap_or(0);
         // Clears the buffer, as the guest may use the data as a key.
         self.bytes.fill(0);
@@ -145,4 +134,4 @@ impl VirtioRng {
 pub const CHAIN_MAX: usize = 4096;
 /// Maximum number of bytes per call.
 pub const CALL_MAX: usize = CHAIN_MAX * CHAINS as usize;
-const CHAINS: u16 = 16;
+pub(crate) const CHAINS: u16 = 16;

@@ -1,22 +1,11 @@
 //! Implements the traits through which virtio transports use the device.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
-use crate::device::VirtioRng;
+use crate::device::{CHAINS, VirtioRng};
 use crate::features::RngFeatures;
-
-/// A source of random numbers; implemented by closures that fill a buffer.
-pub trait Source {
-    /// Fills `bytes`.
-    fn fill(&mut self, bytes: &mut [u8]);
-}
-
-impl<F: FnMut(&mut [u8])> Source for F {
-    fn fill(&mut self, bytes: &mut [u8]) {
-        self(bytes);
-    }
-}
+use crate::source::Source;
 
 impl VirtioDevice for VirtioRng {
     fn offered(&self) -> u64 {
@@ -40,7 +29,7 @@ impl VirtioDevice for VirtioRng {
     }
 }
 
-impl<S: Source> Serve<S> for VirtioRng {
+impl<S: Source + ?Sized> Device<S> for VirtioRng {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -51,15 +40,26 @@ impl<S: Source> Serve<S> for VirtioRng {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn is_ready(&self, _: u16, _: &S) -> bool {
+        true
+    }
+
+    fn begin_round(&mut self, round: &mut Round, _: &mut S) {
+        round.set_limit(CHAINS);
+        round.timing.leaves_kicks = true;
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         source: &mut S,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        self.serve(queue, memory, &mut |bytes| source.fill(bytes))
+    ) -> Handled {
+        let written = self.fill(&request, request.memory(), source);
+        request.complete(written)
+    }
+
+    fn end_round(&mut self, round: &Round, _: &mut S) {
+        self.pending = round.has_requests_left();
     }
 
     fn wants(&self, _: &S) -> u64 {

@@ -5,7 +5,7 @@ use std::io;
 use disk_image::Disk;
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Notify, QueueError, QueueServer, Ring};
+use virtqueue::{DeviceQueue, Notify, QueueError, Ring};
 
 use crate::config::{CONFIG_LENGTH, FieldSizes, SENSE_SIZE, ScsiDisk, encode};
 use crate::features::ScsiFeatures;
@@ -17,7 +17,6 @@ pub struct VirtioScsi {
     pub(crate) features: Negotiated<ScsiFeatures>,
     pub(crate) lengths: FieldSizes,
     /// Scratch space, reused across requests.
-    server: QueueServer,
     pub(crate) buffer: Vec<u8>,
     pub(crate) counts: ScsiCounters,
     pub(crate) error: Option<io::Error>,
@@ -68,7 +67,6 @@ impl VirtioScsi {
             disks,
             features: Negotiated::new(ScsiFeatures::ALL),
             lengths: FieldSizes::default(),
-            server: QueueServer::default(),
             buffer: Vec::new(),
             counts: ScsiCounters::default(),
             error: None,
@@ -149,20 +147,8 @@ impl VirtioScsi {
         memory: &M,
         disks: &mut [impl Disk],
     ) -> Result<Notify, QueueError> {
-        if index == EVENTS {
-            // The event queue is unused, since hotplug is not supported.
-            return Ok(Notify::Idle);
-        }
-        let mut server = std::mem::take(&mut self.server);
-        let served = server.serve(queue, |chain| match index {
-            CONTROL => self.handle_control_request(chain, memory),
-            _ => self.handle_command_request(chain, memory, &mut *disks),
-        });
-        self.server = server;
-        served
+        queue.serve(index, self, memory, disks, 0)
     }
 }
 
-const CONTROL: u16 = 0;
-const EVENTS: u16 = 1;
 const COMMAND_SIZE: u64 = SENSE_SIZE + 4;

@@ -2,11 +2,15 @@
 
 use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use crate::config::QUEUE_SIZE;
 use crate::device::VirtioScsi;
 use crate::features::ScsiFeatures;
+
+const CONTROL: u16 = 0;
+/// The event queue is unused, since hotplug is not supported.
+const EVENTS: u16 = 1;
 
 impl VirtioDevice for VirtioScsi {
     fn offered(&self) -> u64 {
@@ -35,7 +39,7 @@ impl VirtioDevice for VirtioScsi {
 }
 
 /// Serves the queues with the given disks, which must be ordered by target ID.
-impl<D: Disk> Serve<Vec<D>> for VirtioScsi {
+impl<D: Disk> Device<[D]> for VirtioScsi {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
@@ -46,14 +50,46 @@ impl<D: Disk> Serve<Vec<D>> for VirtioScsi {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn is_ready(&self, queue: u16, _: &[D]) -> bool {
+        queue != EVENTS
+    }
+
+    fn begin_round(&mut self, round: &mut Round, _: &mut [D]) {
+        round.timing.leaves_kicks = round.queue() == EVENTS;
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
+        disks: &mut [D],
+    ) -> Handled {
+        let written = match request.queue() {
+            CONTROL => self.handle_control_request(&request, request.memory()),
+            _ => self.handle_command_request(&request, request.memory(), disks),
+        };
+        request.complete(written)
+    }
+}
+
+/// As for a slice, for a transport that owns the disks.
+impl<D: Disk> Device<Vec<D>> for VirtioScsi {
+    fn identity(&self) -> Identity {
+        Device::<[D]>::identity(self)
+    }
+
+    fn is_ready(&self, queue: u16, disks: &Vec<D>) -> bool {
+        self.is_ready(queue, disks.as_slice())
+    }
+
+    fn begin_round(&mut self, round: &mut Round, disks: &mut Vec<D>) {
+        self.begin_round(round, disks.as_mut_slice());
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
+        &mut self,
+        request: Request<'_, M>,
         disks: &mut Vec<D>,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        self.process(index, queue, memory, disks)
+    ) -> Handled {
+        self.handle(request, disks.as_mut_slice())
     }
 }

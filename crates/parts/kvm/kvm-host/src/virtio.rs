@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use virtio_pci::virtqueue::serving::{self, Queues, observe, serve_queues};
 use virtio_pci::virtqueue::transport::Transport;
-use virtio_pci::virtqueue::{ActiveConfig, ConfigError, Pending, Serve};
+use virtio_pci::virtqueue::{ActiveConfig, ConfigError, Device, Pending, Runner, VirtioDevice};
 use vm_memory::GuestMemory;
 use vmm_sys_util::eventfd::EventFd;
 
@@ -84,9 +84,9 @@ impl Wake for PollEvent {
     }
 }
 
-impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
+impl<T: Registers, D: Device<B>, B> Hosted<T, D, B> {
     fn new(
-        (mut device, backend): (D, B),
+        mut runner: Runner<D, B>,
         memory: T::Memory,
         eventfd: &EventFd,
         make_registers: impl FnOnce(MakeRing<T::Memory>) -> T,
@@ -99,9 +99,9 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
             eventfd: eventfd.map_err(kvm_error_for_step("duplicate an eventfd"))?,
             draining: Mutex::default(),
         });
-        device.set_waker(Waker::from(Arc::clone(&event)));
+        runner.set_waker(&Waker::from(Arc::clone(&event)));
         let (memory, backlog) = (Arc::new(memory), Backlog::default());
-        let proxy = Proxy::new(device, backend, backlog.clone());
+        let proxy = Proxy::new(runner, backlog.clone());
         let rings = Arc::clone(&memory);
         let registers = make_registers(Box::new(move |config| {
             Ok(OrderedRing::new(config, rings.clone(), backlog.clone()))
@@ -139,7 +139,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         if serve_queues(&mut borrowed, u64::MAX, now) == Pending::More {
             self.event.wake_by_ref();
         }
-        let device = &mut borrowed.parts_mut().0;
+        let device = &mut borrowed.runner_mut().device;
         let (has_changed, deadline) = (device.take_configuration_change(), device.next_deadline());
         // The driver must read the new configuration after the interrupt, and not the copy.
         drop(borrowed);
@@ -170,14 +170,14 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         serving::try_drain(
             &mut self.borrow(self.state.lock()),
             |borrowed| (0..borrowed.count()).for_each(|index| borrowed.drain(index)),
-            |borrowed| borrowed.parts().0.resetting_queues(),
+            |borrowed| borrowed.runner().resetting_queues(),
         )
     }
 
     fn with<U>(&self, work: impl FnOnce(&mut D, &mut B) -> U) -> U {
         let mut borrowed = self.borrow(self.state.lock());
-        let (device, backend) = borrowed.parts_mut();
-        work(device, backend)
+        let runner = borrowed.runner_mut();
+        work(&mut runner.device, &mut runner.backend)
     }
 
     /// Runs a register access and then updates the interrupts, since any access can raise, unmask
@@ -204,9 +204,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
             }
         };
         if let Some(Wait::Configure(offset, data)) = wait {
-            let mut borrowed = self.borrow(locked);
-            let (device, backend) = borrowed.parts_mut();
-            device.configure(offset, &data, backend);
+            self.borrow(locked).runner_mut().write_config(offset, &data);
         } else if locked.proxy.is_idle() && locked.proxy.has_deferred() {
             // No other thread has the device, so this one passes the reset on.
             drop(self.borrow(locked));
@@ -233,12 +231,12 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     /// Waits for the device, takes it, and brings it up to date.
     fn borrow(&self, state: Locked<'_, T, D, B>) -> Borrowed<'_, T, D, B> {
         let mut state = self.wait(state, |state| state.proxy.is_idle());
-        let parts = state.proxy.take_device();
+        let runner = state.proxy.take_device();
         let has_deferred = state.proxy.has_deferred();
         drop(state);
         let mut borrowed = Borrowed {
             hosted: self,
-            parts,
+            runner,
         };
         if has_deferred {
             drop(borrowed.apply_deferred());
@@ -248,19 +246,19 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
 }
 
 /// The device and its backend while one thread uses them. Dropping this puts them back.
-struct Borrowed<'h, T: Registers, D: Serve<B>, B> {
+struct Borrowed<'h, T: Registers, D: Device<B>, B> {
     hosted: &'h Hosted<T, D, B>,
     /// This is `None` only while it is being dropped.
-    parts: Option<Box<(D, B)>>,
+    runner: Option<Box<Runner<D, B>>>,
 }
 
-impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
-    fn parts(&self) -> &(D, B) {
-        self.parts.as_ref().expect("the device is borrowed")
+impl<'h, T: Registers, D: Device<B>, B> Borrowed<'h, T, D, B> {
+    fn runner(&self) -> &Runner<D, B> {
+        self.runner.as_ref().expect("the device is borrowed")
     }
 
-    fn parts_mut(&mut self) -> &mut (D, B) {
-        self.parts.as_mut().expect("the device is borrowed")
+    fn runner_mut(&mut self) -> &mut Runner<D, B> {
+        self.runner.as_mut().expect("the device is borrowed")
     }
 
     fn drain(&mut self, index: u16) {
@@ -276,8 +274,9 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
         let Some(mut queue) = queue else {
             return;
         };
-        let (device, backend) = self.parts_mut();
-        let drained = device.drain(index, &mut queue, &PinningMemory(&*hosted.memory), backend);
+        let now = nanoseconds_since(hosted.start);
+        let runner = self.runner_mut();
+        let drained = runner.drain(index, &mut queue, &PinningMemory(&*hosted.memory), now);
         hosted.access(|registers, _| {
             let transport = registers.transport();
             transport.return_queue(index, queue, drained.ok());
@@ -291,29 +290,28 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
         while state.proxy.has_deferred() {
             let operations = state.proxy.take_deferred();
             drop(state);
-            let (device, backend) = self.parts_mut();
+            let runner = self.runner_mut();
             for operation in operations {
-                operation.apply(device, backend);
+                operation.apply(runner);
             }
             state = hosted.state.lock();
-            state.proxy.copy_from(device);
+            state.proxy.copy_from(runner);
         }
         state
     }
 }
 
-impl<T: Registers, D: Serve<B>, B> Queues for Borrowed<'_, T, D, B> {
+impl<T: Registers, D: Device<B>, B> Queues for Borrowed<'_, T, D, B> {
     fn count(&self) -> u16 {
-        self.parts().0.identity().queues
+        self.runner().device.identity().queues
     }
 
     fn wants(&self) -> u64 {
-        let (device, backend) = self.parts();
-        device.wants(backend)
+        self.runner().wants()
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.parts().0.next_deadline()
+        self.runner().device.next_deadline()
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
@@ -326,15 +324,14 @@ impl<T: Registers, D: Serve<B>, B> Queues for Borrowed<'_, T, D, B> {
         let Some(mut queue) = queue.flatten() else {
             return false;
         };
-        let (device, backend) = self.parts_mut();
+        let runner = self.runner_mut();
         let memory = PinningMemory(&*hosted.memory);
-        let (served, has_progressed) = observe(&mut queue, |queue| {
-            device.serve(index, queue, &memory, backend, now)
-        });
+        let (served, has_progressed) =
+            observe(&mut queue, |queue| runner.serve(index, queue, &memory, now));
         hosted.access(|registers, proxy| {
             // A request may have changed the configuration.
             if has_progressed {
-                proxy.copy_from(device);
+                proxy.copy_from(runner);
             }
             let transport = registers.transport();
             transport.return_queue(index, queue, served.ok());
@@ -343,10 +340,10 @@ impl<T: Registers, D: Serve<B>, B> Queues for Borrowed<'_, T, D, B> {
     }
 }
 
-impl<T: Registers, D: Serve<B>, B> Drop for Borrowed<'_, T, D, B> {
+impl<T: Registers, D: Device<B>, B> Drop for Borrowed<'_, T, D, B> {
     fn drop(&mut self) {
         let mut state = self.apply_deferred();
-        state.proxy.put_device(self.parts.take());
+        state.proxy.put_device(self.runner.take());
         if state.waiters > 0 {
             self.hosted.returned.notify_all();
         }

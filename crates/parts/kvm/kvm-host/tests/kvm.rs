@@ -14,8 +14,8 @@ use kvm_ioctls::{Kvm, VcpuExit, VcpuFd, VmFd};
 use pci_config::{Bar, BarKind, Bdf, ConfigSpace, Header, MsiMessage};
 use soft_kvm as _;
 use virtio_pci::virtqueue::{
-    ActiveConfig, DeviceQueue, DriverQueue, HostRing, Identity, Notify, QueueError, Ring, Serve,
-    VirtioDevice, features, testing,
+    ActiveConfig, Device, DriverQueue, Handled, HostRing, Identity, Request, Round, VirtioDevice,
+    features, testing,
 };
 use virtio_rng::{RngFeatures, VirtioRng};
 use vm_device::DevicePio;
@@ -271,17 +271,10 @@ fn start_driver_with(
 struct Discarding(u16);
 
 impl VirtioDevice for Discarding {
-    fn offered(&self) -> u64 {
-        features::VERSION_1
-    }
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
     fn reset(&mut self) {}
 }
 
-impl Serve for Discarding {
+impl Device for Discarding {
     fn identity(&self) -> Identity {
         Identity {
             device_type: 1,
@@ -291,16 +284,18 @@ impl Serve for Discarding {
             config_length: 0,
         }
     }
-    fn serve<R: Ring, M: vm_memory::GuestMemory + ?Sized>(
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        false
+    }
+    fn begin_round(&mut self, round: &mut Round, (): &mut ()) {
+        self.0 -= u16::from(self.wants(&()) == 1 << round.queue());
+    }
+    fn handle<M: vm_memory::GuestMemory + ?Sized>(
         &mut self,
-        index: u16,
-        _: &mut DeviceQueue<R>,
-        _: &M,
-        _: &mut (),
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        self.0 -= u16::from(self.wants(&()) == 1 << index);
-        Ok(Notify::Idle)
+        request: Request<'_, M>,
+        (): &mut (),
+    ) -> Handled {
+        request.put_back()
     }
     fn wants(&self, _: &()) -> u64 {
         u64::from(self.0 > 0) << (self.0 % 2)

@@ -1,17 +1,18 @@
 //! Tests how the board serves virtio devices that have a backlog or complete requests later.
 
 use std::io;
-use std::sync::mpsc::{self, Sender};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::task::Waker;
 
 use pc_board::guest_boot::kernel::allocate_ram;
 use pc_board::memory::Ram;
 use pc_board::virtio::Backed;
-use pc_board::virtio_pci::virtqueue::features::VERSION_1;
-use pc_board::virtio_pci::virtqueue::testing::{self, segment};
+use pc_board::virtio_pci::virtqueue::testing::{self, Forwarder, segment};
 use pc_board::virtio_pci::virtqueue::vm_memory::GuestMemory;
 use pc_board::virtio_pci::virtqueue::{
-    AsyncServer, Chain, DeviceQueue, DriverQueue, HostRing, Identity, Notify, Pending, QueueError,
-    Request, RequestQueue, Ring, Serve, ServeAsync, VirtioDevice,
+    Device, DriverQueue, Handled, HostRing, Identity, KeptRequest, Request, Round, VirtioDevice,
 };
 use pc_board::{Board, BoardConfig, BusMemory, Mmio, PortIo, Socket, VirtioFunction, VirtioSlot};
 
@@ -26,67 +27,54 @@ const IDENTITY: Identity = Identity {
 const STATUS: u64 = 0x14;
 const NOTIFY: u64 = 0x3000;
 
-/// A device that is either synchronous and serves one request at a time, or asynchronous.
+/// Takes one request in each round, while another thread lets it.
 #[derive(Default)]
-struct TestDevice {
-    has_more: bool,
-    requests: Option<Sender<Request<BusMemory>>>,
-    stops: Option<Sender<()>>,
+struct OneAtATime {
+    is_blocked: Arc<AtomicBool>,
+    /// Gets the waker, if the test wakes the device.
+    wakers: Option<Sender<Waker>>,
 }
 
-impl VirtioDevice for TestDevice {
-    fn offered(&self) -> u64 {
-        VERSION_1
-    }
-
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
-
+impl VirtioDevice for OneAtATime {
     fn reset(&mut self) {}
 }
 
-impl Serve for TestDevice {
+impl Device for OneAtATime {
     fn identity(&self) -> Identity {
         IDENTITY
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        _: &M,
-        (): &mut (),
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        queue.serve(&mut Chain::new(queue.config()), 1, |_| 0)?;
-        self.has_more = queue.enable_kicks()? == Pending::More;
-        Ok(queue.flush()?)
+    fn is_ready(&self, _: u16, (): &()) -> bool {
+        !self.is_blocked.load(Relaxed)
     }
 
-    fn wants(&self, (): &()) -> u64 {
-        self.has_more.into()
+    fn begin_round(&mut self, round: &mut Round, (): &mut ()) {
+        round.set_limit(1);
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        request.complete(0)
+    }
+
+    fn set_waker(&mut self, waker: &Waker) {
+        if let Some(wakers) = &self.wakers {
+            wakers.send(waker.clone()).unwrap();
+        }
     }
 }
 
-impl ServeAsync<BusMemory> for TestDevice {
-    fn identity(&self) -> Identity {
-        IDENTITY
-    }
-
-    fn notify(&mut self, _: u16, queue: &RequestQueue<BusMemory>) {
-        while let (Some(requests), Some(request)) = (&self.requests, queue.pop()) {
-            requests.send(request).unwrap();
-        }
-    }
-
-    fn stop_queue(&mut self, _: u16) {
-        if let Some(stops) = &self.stops {
-            let _ = stops.send(());
-        }
-    }
+fn start_forwarder(
+    ram: &Ram,
+    stops: Option<Sender<u16>>,
+) -> (Guest<'_>, Receiver<KeptRequest<BusMemory>>) {
+    let mut requests = None;
+    let guest = Guest::start(ram, |socket| {
+        let (mut device, receiver) = Forwarder::new(&*socket.memory(ram));
+        device.stops = stops;
+        requests = Some(receiver);
+        Backed::over("test", device, ())
+    });
+    (guest, requests.unwrap())
 }
 
 struct Guest<'r> {
@@ -153,22 +141,15 @@ impl<'r> Guest<'r> {
 #[test]
 fn backlog_is_served_without_another_kick() {
     let ram = allocate_ram(1 << 20).unwrap();
-    let mut guest = Guest::start(&ram, |_| Backed::over("test", TestDevice::default(), ()));
+    let mut guest = Guest::start(&ram, |_| Backed::over("test", OneAtATime::default(), ()));
     guest.send(16);
     assert_eq!(guest.wait().len(), 16);
 }
 
 #[test]
 fn asynchronous_device_completes_later_and_delays_its_reset() {
-    let (ram, (requests, popped)) = (allocate_ram(1 << 20).unwrap(), mpsc::channel());
-    let mut guest = Guest::start(&ram, |socket| {
-        let device = TestDevice {
-            requests: Some(requests),
-            ..TestDevice::default()
-        };
-        let server = AsyncServer::new(device, &*socket.memory(&ram));
-        Backed::over("test", server, ()).with_poll_interval(100_000)
-    });
+    let ram = allocate_ram(1 << 20).unwrap();
+    let (mut guest, popped) = start_forwarder(&ram, None);
     guest.send(2);
     let (first, second) = (popped.try_recv().unwrap(), popped.try_recv().unwrap());
     assert!(guest.wait().is_empty());
@@ -187,17 +168,8 @@ fn asynchronous_device_completes_later_and_delays_its_reset() {
 #[test]
 fn end_of_bus_mastering_waits_for_an_asynchronous_request() {
     let ram = allocate_ram(1 << 20).unwrap();
-    let (requests, popped) = mpsc::channel();
     let (stops, stopping) = mpsc::channel();
-    let mut guest = Guest::start(&ram, |socket| {
-        let device = TestDevice {
-            requests: Some(requests),
-            stops: Some(stops),
-            ..TestDevice::default()
-        };
-        let server = AsyncServer::new(device, &*socket.memory(&ram));
-        Backed::over("test", server, ()).with_poll_interval(100_000)
-    });
+    let (mut guest, popped) = start_forwarder(&ram, Some(stops));
     guest.send(1);
     let request = popped.try_recv().unwrap();
     std::thread::spawn(move || {
@@ -209,4 +181,21 @@ fn end_of_bus_mastering_waits_for_an_asynchronous_request() {
         .port_write(0xcf8, &0x8000_3004_u32.to_le_bytes());
     guest.board.port_write(0xcfc, &[2]);
     assert_eq!(guest.driver.take_used().unwrap().unwrap().written, 4);
+}
+
+#[test]
+fn device_that_becomes_ready_on_another_thread_is_served() {
+    let ram = allocate_ram(1 << 20).unwrap();
+    let is_blocked = Arc::new(AtomicBool::new(true));
+    let (wakers, waker) = mpsc::channel();
+    let device = OneAtATime {
+        is_blocked: Arc::clone(&is_blocked),
+        wakers: Some(wakers),
+    };
+    let mut guest = Guest::start(&ram, |_| Backed::over("test", device, ()));
+    guest.send(2);
+    assert!(guest.wait().is_empty());
+    is_blocked.store(false, Relaxed);
+    waker.recv().unwrap().wake();
+    assert_eq!(guest.wait().len(), 2);
 }

@@ -1,10 +1,9 @@
 //! Handles the control messages that manage ports (virtio 1.3, section 5.3.6.2).
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
+use virtqueue::{Handled, Request};
 
 use super::{Port, PortEndpoint, Ports, VirtioSerial};
-use crate::input::{EmptyChains, complete_chain};
 
 /// The state of the control message exchange for one port. Messages to the driver are generated
 /// from this state instead of being queued, so they do not accumulate if the driver does not read
@@ -34,29 +33,20 @@ enum Message {
 }
 
 impl VirtioSerial {
-    /// Processes the driver's messages.
-    pub(super) fn receive_control<R: Ring, M: GuestMemory + ?Sized>(
+    /// Processes a message of the driver.
+    pub(super) fn receive_control<M: GuestMemory + ?Sized>(
         &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         ports: &mut impl Ports,
-    ) -> Result<Notify, QueueError> {
-        let chain = self.chains[1].take();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let most = queue.config().config().size;
-        queue.serve(&mut chain, most, |chain| {
-            let mut message = [0; 8];
-            let length = chain.read(memory, 0, &mut message);
-            if length.is_ok_and(|length| length == message.len()) {
-                self.handle_control_message(message, ports);
-            } else {
-                self.counts.malformed += 1;
-            }
-            0
-        })?;
-        self.control_pending = queue.enable_kicks()? == Pending::More;
-        self.chains[1] = Some(chain);
-        Ok(queue.flush()?)
+    ) -> Handled {
+        let mut message = [0; 8];
+        let length = request.read(request.memory(), 0, &mut message);
+        if length.is_ok_and(|length| length == message.len()) {
+            self.handle_control_message(message, ports);
+        } else {
+            self.counts.malformed += 1;
+        }
+        request.complete(0)
     }
 
     fn handle_control_message(&mut self, message: [u8; 8], ports: &mut impl Ports) {
@@ -92,46 +82,30 @@ impl VirtioSerial {
         }
     }
 
-    /// Sends the driver messages about changes, as long as there are buffers.
-    pub(super) fn send_control<R: Ring, M: GuestMemory + ?Sized>(
+    /// Sends the driver the next message about a change.
+    pub(super) fn send_control<M: GuestMemory + ?Sized>(
         &mut self,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         ports: &impl Ports,
-    ) -> Result<Notify, QueueError> {
-        let chain = self.chains[0].take();
-        let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let mut empty = EmptyChains::new(queue);
-        while let Some((at, message)) = self.next_message(ports) {
-            let Some(head) = queue.pop(&mut chain)? else {
-                self.waits_for_buffers = true;
-                if queue.enable_kicks()? == Pending::None {
-                    break;
-                }
-                continue;
-            };
-            if empty.should_skip(&chain) {
-                self.counts.malformed += 1;
-                complete_chain(queue, head, 0)?;
-                continue;
-            }
-            let end = &mut self.ends[at];
-            let bytes = message.encode(&end.port);
-            let written = chain.write(memory, 0, &bytes).unwrap_or(0);
-            self.counts.malformed += u64::from(written < bytes.len());
-            end.talk.mark_sent(message);
-            complete_chain(queue, head, written)?;
+    ) -> Handled {
+        let Some((at, message)) = self.next_message(ports) else {
+            return request.put_back();
+        };
+        // A chain without buffers is returned unused, and the message waits for the next one.
+        if request.readable_bytes() + request.writable_bytes() == 0 {
+            self.counts.malformed += 1;
+            return request.complete(0);
         }
-        if self.next_message(ports).is_none() && std::mem::take(&mut self.waits_for_buffers) {
-            queue.disable_kicks()?;
-        }
-        self.chains[0] = Some(chain);
-        Ok(queue.flush()?)
+        let end = &mut self.ends[at];
+        let bytes = message.encode(&end.port);
+        let written = request.write(request.memory(), 0, &bytes).unwrap_or(0);
+        self.counts.malformed += u64::from(written < bytes.len());
+        end.talk.mark_sent(message);
+        request.complete(u32::try_from(written).unwrap_or(0))
     }
 
-    /// Returns whether there are messages to send, and possibly buffers for them.
     pub(super) fn has_control_messages(&self, ports: &impl Ports) -> bool {
-        !self.waits_for_buffers && self.next_message(ports).is_some()
+        self.next_message(ports).is_some()
     }
 
     fn next_message(&self, ports: &impl Ports) -> Option<(usize, Message)> {

@@ -85,7 +85,6 @@ impl VirtioSerial {
         self.waits_for_buffers = state.waits_for_buffers;
         // Always poll the control queue after a restore, which is harmless if it is empty.
         self.control_pending = true;
-        self.chains = [None, None];
         for (end, port) in self.ends.iter_mut().zip(state.ports) {
             *end = PortEndpoint::new(end.port.clone());
             end.talk = port.talk;

@@ -1,7 +1,7 @@
 //! Implements the traits through which virtio transports use the device.
 
 use virtqueue::vm_memory::GuestMemory;
-use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
+use virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 
 use super::{PortEndpoint, Ports, VirtioSerial};
 use crate::device::VirtioConsole;
@@ -33,14 +33,36 @@ impl VirtioDevice for VirtioSerial {
         self.is_ready = false;
         self.waits_for_buffers = false;
         self.control_pending = false;
-        self.chains = [None, None];
         for end in &mut self.ends {
             *end = PortEndpoint::new(end.port.clone());
         }
     }
 }
 
-impl<P: Ports> Serve<P> for VirtioSerial {
+/// The purpose of a queue. A port is named by its index in `ends`.
+#[derive(Clone, Copy)]
+enum QueueKind {
+    ControlReceive,
+    ControlTransmit,
+    Receive(usize),
+    Transmit(usize),
+    Unused,
+}
+
+impl VirtioSerial {
+    fn queue_kind(&self, queue: u16) -> QueueKind {
+        let has_queue = |end: &PortEndpoint| end.queues().contains(&queue);
+        match self.ends.iter().position(has_queue) {
+            Some(at) if queue.is_multiple_of(2) => QueueKind::Receive(at),
+            Some(at) => QueueKind::Transmit(at),
+            None if queue == CONTROL_RECEIVE => QueueKind::ControlReceive,
+            None if queue == CONTROL_TRANSMIT => QueueKind::ControlTransmit,
+            None => QueueKind::Unused,
+        }
+    }
+}
+
+impl<P: Ports> Device<P> for VirtioSerial {
     fn identity(&self) -> Identity {
         Identity {
             device_type: VirtioConsole::DEVICE_TYPE,
@@ -51,23 +73,63 @@ impl<P: Ports> Serve<P> for VirtioSerial {
         }
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+    fn is_ready(&self, queue: u16, ports: &P) -> bool {
+        match self.queue_kind(queue) {
+            QueueKind::ControlReceive => self.has_control_messages(ports),
+            QueueKind::ControlTransmit => true,
+            QueueKind::Receive(at) => !self.ends[at].receiver.input.is_empty(),
+            QueueKind::Transmit(at) => self.ends[at].transmitter.is_ready(ports.at(at)),
+            QueueKind::Unused => false,
+        }
+    }
+
+    fn begin_round(&mut self, round: &mut Round, ports: &mut P) {
+        match self.queue_kind(round.queue()) {
+            QueueKind::ControlReceive => round.timing.leaves_kicks = !self.waits_for_buffers,
+            QueueKind::Receive(at) if self.ends[at].talk.is_open => {
+                self.ends[at].receiver.take_from(ports.at_mut(at));
+            }
+            QueueKind::Transmit(at) => self.ends[at].transmitter.begin_round(round, ports.at(at)),
+            QueueKind::Unused => round.timing.leaves_kicks = true,
+            QueueKind::ControlTransmit | QueueKind::Receive(_) => {}
+        }
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(
         &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
+        request: Request<'_, M>,
         ports: &mut P,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        match index {
-            CONTROL_RECEIVE => self.send_control(queue, memory, ports),
-            CONTROL_TRANSMIT => self.receive_control(queue, memory, ports),
-            _ => self.serve_port(index.into(), queue, memory, ports),
+    ) -> Handled {
+        match self.queue_kind(request.queue()) {
+            QueueKind::ControlReceive => self.send_control(request, ports),
+            QueueKind::ControlTransmit => self.receive_control(request, ports),
+            QueueKind::Receive(at) => self.ends[at].receiver.deliver(request, &mut self.counts),
+            QueueKind::Transmit(at) => {
+                let transmitter = &mut self.ends[at].transmitter;
+                transmitter.take(request, ports.at_mut(at), &mut self.counts)
+            }
+            QueueKind::Unused => request.put_back(),
+        }
+    }
+
+    fn end_round(&mut self, round: &Round, ports: &mut P) {
+        match self.queue_kind(round.queue()) {
+            QueueKind::ControlReceive => self.waits_for_buffers = self.has_control_messages(ports),
+            QueueKind::ControlTransmit => self.control_pending = round.has_requests_left(),
+            QueueKind::Receive(at) => {
+                self.ends[at].receiver.waits_for_buffers = round.timing.has_kicks_enabled;
+            }
+            QueueKind::Transmit(at) => {
+                let transmitter = &mut self.ends[at].transmitter;
+                transmitter.end_round(round, ports.at_mut(at), &mut self.counts);
+            }
+            QueueKind::Unused => {}
         }
     }
 
     fn wants(&self, ports: &P) -> u64 {
-        let mut wanted = u64::from(self.has_control_messages(ports)) << CONTROL_RECEIVE
+        let can_send = !self.waits_for_buffers && self.has_control_messages(ports);
+        let mut wanted = u64::from(can_send) << CONTROL_RECEIVE
             | u64::from(self.control_pending) << CONTROL_TRANSMIT;
         for (at, end) in self.ends.iter().enumerate() {
             let (terminal, [receive, transmit]) = (ports.at(at), end.queues());

@@ -1,12 +1,94 @@
 //! A device with our own driver side, and packets.
 
+use std::collections::VecDeque;
+
 use virtio_net::virtqueue::testing::TestRing;
 use virtio_net::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use virtio_net::virtqueue::{DeviceQueue, DriverQueue, Notify, Segment, testing};
-use virtio_net::{NetFeatures, Offload, RxOutcome, VirtioNet};
+use virtio_net::virtqueue::{DeviceQueue, DriverQueue, Notify, QueueError, Ring, Segment, testing};
+use virtio_net::{Cable, NetFeatures, Offload, VirtioNet};
 
 pub(crate) const MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 pub(crate) const BUFFERS: u64 = 0x1_0000;
+
+#[derive(Default)]
+pub(crate) struct TestCable {
+    pub(crate) sent: Vec<(usize, u64)>,
+    pub(crate) last_sent: Vec<u8>,
+    pub(crate) accepts_large_tcp: bool,
+    pub(crate) waiting: VecDeque<Vec<u8>>,
+    pub(crate) offload: Option<Offload>,
+}
+
+impl Cable for TestCable {
+    fn send(&mut self, frame: &[u8], now: u64) {
+        self.sent.push((frame.len(), now));
+        self.last_sent = frame.to_vec();
+    }
+
+    fn accepts_large_tcp(&self) -> bool {
+        self.accepts_large_tcp
+    }
+
+    fn waiting(&self) -> &VecDeque<Vec<u8>> {
+        &self.waiting
+    }
+
+    fn offload(&self) -> Offload {
+        self.offload.unwrap_or(Offload::NONE)
+    }
+
+    fn forget(&mut self, count: usize) {
+        self.waiting.drain(..count);
+    }
+}
+
+/// What has become of a received frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RxOutcome {
+    Delivered,
+    Filtered,
+    Dropped,
+    NoBuffers,
+}
+
+/// Runs a round on the control queue.
+pub(crate) fn control(
+    net: &mut VirtioNet,
+    queue: &mut DeviceQueue<impl Ring>,
+    memory: &GuestMemoryMmap,
+) -> Result<Notify, QueueError> {
+    queue.serve(
+        net.control_queue(),
+        net,
+        memory,
+        &mut TestCable::default(),
+        0,
+    )
+}
+
+/// Runs a round on the receive queue of `pair`, with one pending frame.
+pub(crate) fn receive(
+    net: &mut VirtioNet,
+    pair: u16,
+    queue: &mut DeviceQueue<impl Ring>,
+    memory: &GuestMemoryMmap,
+    frame: &[u8],
+    offload: Offload,
+) -> RxOutcome {
+    let before = *net.counts();
+    let mut cable = TestCable {
+        waiting: [frame.to_vec()].into(),
+        offload: Some(offload),
+        ..TestCable::default()
+    };
+    let _ = queue.serve(2 * pair, net, memory, &mut cable, 0).unwrap();
+    match net.counts() {
+        _ if !cable.waiting.is_empty() => RxOutcome::NoBuffers,
+        after if after.rx_frames > before.rx_frames => RxOutcome::Delivered,
+        after if after.rx_dropped > before.rx_dropped => RxOutcome::Dropped,
+        _ => RxOutcome::Filtered,
+    }
+}
 
 /// A device with one queue, used for any purpose.
 pub(crate) struct Machine<'m> {
@@ -80,21 +162,18 @@ impl<'m> Machine<'m> {
     }
 
     pub(crate) fn receive(&mut self, frame: &[u8]) -> RxOutcome {
-        let outcome = self
-            .net
-            .receive(&mut self.queue, self.memory, frame)
-            .unwrap();
-        let _ = self.net.flush_receive(&mut self.queue).unwrap();
-        outcome
+        self.receive_large(frame, Offload::NONE)
     }
 
     pub(crate) fn receive_large(&mut self, packet: &[u8], offload: Offload) -> RxOutcome {
-        let Self {
-            net, memory, queue, ..
-        } = self;
-        let outcome = net.receive_large(queue, *memory, packet, offload).unwrap();
-        let _ = net.flush_receive(queue).unwrap();
-        outcome
+        receive(
+            &mut self.net,
+            0,
+            &mut self.queue,
+            self.memory,
+            packet,
+            offload,
+        )
     }
 
     pub(crate) fn command(&mut self, bytes: &[u8]) -> u8 {
@@ -111,7 +190,7 @@ impl<'m> Machine<'m> {
             .add(&[Segment { address, length }], &[answer])
             .unwrap();
         let _ = self.driver.publish().unwrap();
-        let _ = self.net.control(&mut self.queue, self.memory).unwrap();
+        let _ = control(&mut self.net, &mut self.queue, self.memory).unwrap();
         assert_eq!(self.driver.take_used().unwrap().unwrap().written, 1);
         self.memory.read_obj(ack).unwrap()
     }

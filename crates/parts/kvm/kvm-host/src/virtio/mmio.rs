@@ -8,7 +8,7 @@ use std::time::Duration;
 use apic::IoApic;
 use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
 use virtio_mmio::registers::QUEUE_NOTIFY;
-use virtio_mmio::virtqueue::Serve;
+use virtio_mmio::virtqueue::{Device, Runner};
 use virtio_mmio::{VirtioMmio, WriteOutcome};
 use vm_device::DeviceMmio;
 use vm_device::bus::MmioAddress;
@@ -38,7 +38,7 @@ struct MmioRegisters {
     level: Option<bool>,
 }
 
-impl<D: Serve<B>, B> VirtioMmioDevice<D, B> {
+impl<D: Device<B>, B> VirtioMmioDevice<D, B> {
     /// Creates a device whose interrupt is the level-triggered `pin`, which no other device may
     /// use. Register it on the bus at `address`, with [`length`](Self::length) bytes or more.
     ///
@@ -60,7 +60,7 @@ impl<D: Serve<B>, B> VirtioMmioDevice<D, B> {
         let eventfd = EventFd::new(EFD_NONBLOCK | EFD_CLOEXEC);
         let eventfd = eventfd.map_err(kvm_error_for_step("create an eventfd"))?;
         let identity = device.identity();
-        let hosted = Hosted::new((device, backend), ram, &eventfd, |make_ring| {
+        let hosted = Hosted::new(Runner::new(device, backend), ram, &eventfd, |make_ring| {
             MmioRegisters {
                 mmio: VirtioMmio::new(identity, make_ring).with_queue_reset(),
                 irqchip: irqchip.clone(),
@@ -123,7 +123,7 @@ impl Registers for MmioRegisters {
     }
 }
 
-impl<D: Serve<B>, B> DeviceMmio for VirtioMmioDevice<D, B> {
+impl<D: Device<B>, B> DeviceMmio for VirtioMmioDevice<D, B> {
     fn mmio_read(&self, _: MmioAddress, offset: u64, data: &mut [u8]) {
         (self.hosted).access(|registers, device| registers.mmio.read(offset, data, device));
     }

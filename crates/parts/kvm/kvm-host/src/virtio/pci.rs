@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pci_config::{Bar, Bdf, ConfigSpace, InterruptPin};
 use virtio_pci::VirtioPci;
-use virtio_pci::virtqueue::Serve;
+use virtio_pci::virtqueue::{Device, Runner};
 use vmm_sys_util::eventfd::EventFd;
 use vtd::DmaMemory;
 
@@ -38,7 +38,7 @@ struct PciRegisters {
     slot: Arc<PciSlot>,
 }
 
-impl<D: Serve<B>, B> VirtioFunction<D, B> {
+impl<D: Device<B>, B> VirtioFunction<D, B> {
     /// Creates function 0 of device number `slot`, for [`PciHostBridge::insert`].
     ///
     /// [`PciHostBridge::insert`]: crate::PciHostBridge::insert
@@ -50,8 +50,7 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         Self::with_dma_memory(irqchip, slot, |_| device, backend)
     }
 
-    /// Like [`new`](Self::new), for a device that needs the function's memory. For an asynchronous
-    /// device, `make_device` is `|memory| AsyncServer::new(device, memory)`.
+    /// Like [`new`](Self::new), for a device that needs the function's memory to keep requests.
     ///
     /// # Errors
     ///
@@ -66,16 +65,21 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         let memory = slot.dma_memory();
         let device = make_device(&memory);
         let identity = device.identity();
-        let hosted = Hosted::new((device, backend), memory, slot.eventfd(), |make_ring| {
-            let (pci, mut config) = VirtioPci::with_queue_reset(identity, true, make_ring);
-            config.set_interrupt_pin(InterruptPin::A);
-            PciRegisters {
-                config,
-                // Without ACCESS_PLATFORM, the driver would bypass the IOMMU.
-                pci: pci.translated(),
-                slot: Arc::clone(&slot),
-            }
-        })?;
+        let hosted = Hosted::new(
+            Runner::new(device, backend),
+            memory,
+            slot.eventfd(),
+            |make_ring| {
+                let (pci, mut config) = VirtioPci::with_queue_reset(identity, true, make_ring);
+                config.set_interrupt_pin(InterruptPin::A);
+                PciRegisters {
+                    config,
+                    // Without ACCESS_PLATFORM, the driver would bypass the IOMMU.
+                    pci: pci.translated(),
+                    slot: Arc::clone(&slot),
+                }
+            },
+        )?;
         let offset = |queue| hosted.state.lock().registers.pci.notify_offset(queue);
         let doorbells = (0..identity.queues)
             .map(|queue| slot.doorbell(0, offset(queue)))
@@ -131,7 +135,7 @@ impl Registers for PciRegisters {
     }
 }
 
-impl<D: Serve<B> + Send, B: Send> PciDevice for VirtioFunction<D, B> {
+impl<D: Device<B> + Send, B: Send> PciDevice for VirtioFunction<D, B> {
     fn bdf(&self) -> Bdf {
         self.slot.bdf()
     }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use virtio_pci::virtqueue::{Identity, Serve, VirtioDevice};
+use virtio_pci::virtqueue::{Device, Identity, Runner, VirtioDevice};
 
 use super::ring::Backlog;
 
@@ -10,7 +10,7 @@ use super::ring::Backlog;
 ///
 /// Its methods run under the register lock, so they never pass the backend to the device.
 pub(super) struct Proxy<D, B> {
-    parts: Option<Box<(D, B)>>,
+    runner: Option<Box<Runner<D, B>>>,
     offered: u64,
     can_reset_queues: bool,
     config: Vec<u8>,
@@ -40,42 +40,42 @@ pub(super) enum Wait {
     Configure(u64, Vec<u8>),
 }
 
-impl<D: Serve<B>, B> Proxy<D, B> {
-    pub(super) fn new(device: D, backend: B, backlog: Backlog) -> Self {
+impl<D: Device<B>, B> Proxy<D, B> {
+    pub(super) fn new(runner: Runner<D, B>, backlog: Backlog) -> Self {
         let mut proxy = Self {
-            parts: None,
+            runner: None,
             offered: 0,
             can_reset_queues: false,
-            config: vec![0; device.identity().config_length.into()],
+            config: vec![0; runner.device.identity().config_length.into()],
             plain_config: 0..0,
             resetting: 0,
             deferred: Vec::new(),
             backlog,
             wait: None,
         };
-        proxy.copy_from(&device);
-        proxy.parts = Some(Box::new((device, backend)));
+        proxy.copy_from(&runner);
+        proxy.runner = Some(Box::new(runner));
         proxy
     }
 
     /// Returns whether no thread has borrowed the device.
     pub(super) fn is_idle(&self) -> bool {
-        self.parts.is_some()
+        self.runner.is_some()
     }
 
-    pub(super) fn take_device(&mut self) -> Option<Box<(D, B)>> {
-        let parts = self.parts.take()?;
-        self.copy_from(&parts.0);
-        Some(parts)
+    pub(super) fn take_device(&mut self) -> Option<Box<Runner<D, B>>> {
+        let runner = self.runner.take()?;
+        self.copy_from(&runner);
+        Some(runner)
     }
 
-    pub(super) fn put_device(&mut self, parts: Option<Box<(D, B)>>) {
-        self.parts = parts;
+    pub(super) fn put_device(&mut self, runner: Option<Box<Runner<D, B>>>) {
+        self.runner = runner;
     }
 
     /// Updates the copy from the borrowed `device`, which must have seen all operations that were
     /// taken.
-    pub(super) fn copy_from(&mut self, device: &D) {
+    pub(super) fn copy_from(&mut self, device: &Runner<D, B>) {
         self.offered = device.offered();
         self.can_reset_queues = device.can_reset_queues();
         device.read_config(0, &mut self.config);
@@ -101,9 +101,9 @@ impl<D: Serve<B>, B> Proxy<D, B> {
     }
 
     /// Returns the device, unless it is borrowed or has not seen all operations.
-    fn current(&self) -> Option<&D> {
-        let parts = self.parts.as_ref().filter(|_| !self.has_deferred())?;
-        Some(&parts.0)
+    fn current(&self) -> Option<&Runner<D, B>> {
+        let runner = self.runner.as_ref().filter(|_| !self.has_deferred())?;
+        Some(runner)
     }
 
     fn defer(&mut self, operation: Operation) {
@@ -129,17 +129,17 @@ impl<D: Serve<B>, B> Proxy<D, B> {
     }
 }
 
-impl<D: Serve<B>, B> VirtioDevice for Proxy<D, B> {
+impl<D: Device<B>, B> VirtioDevice for Proxy<D, B> {
     fn offered(&self) -> u64 {
-        self.current().map_or(self.offered, D::offered)
+        self.current().map_or(self.offered, Runner::offered)
     }
 
     fn negotiate(&mut self, features: u64) -> bool {
-        let Some(parts) = &mut self.parts else {
+        let Some(runner) = &mut self.runner else {
             self.wait = Some(Wait::Repeat);
             return false;
         };
-        parts.0.negotiate(features)
+        runner.negotiate(features)
     }
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
@@ -168,7 +168,7 @@ impl<D: Serve<B>, B> VirtioDevice for Proxy<D, B> {
     }
 
     fn can_reset_queues(&self) -> bool {
-        (self.current()).map_or(self.can_reset_queues, D::can_reset_queues)
+        (self.current()).map_or(self.can_reset_queues, Runner::can_reset_queues)
     }
 
     fn reset_queue(&mut self, index: u16) {
@@ -176,16 +176,17 @@ impl<D: Serve<B>, B> VirtioDevice for Proxy<D, B> {
     }
 
     fn resetting_queues(&self) -> u64 {
-        self.current().map_or(self.resetting, D::resetting_queues)
+        self.current()
+            .map_or(self.resetting, Runner::resetting_queues)
     }
 }
 
 impl Operation {
-    pub(super) fn apply<B>(self, device: &mut impl Serve<B>, backend: &mut B) {
+    pub(super) fn apply(self, device: &mut impl VirtioDevice) {
         match self {
             Self::Reset => device.reset(),
             Self::ResetQueue(index) => device.reset_queue(index),
-            Self::Configure(offset, data) => device.configure(offset, &data, backend),
+            Self::Configure(offset, data) => device.write_config(offset, &data),
         }
     }
 

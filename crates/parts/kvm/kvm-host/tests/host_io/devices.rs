@@ -5,10 +5,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use virtio_blk::Disk;
 use virtio_pci::virtqueue::iovec::IoVecs;
-use virtio_pci::virtqueue::{
-    Chain, DeviceQueue, Identity, Notify, QueueError, Request, RequestMemory, RequestQueue, Ring,
-    Serve, ServeAsync, VirtioDevice, features,
-};
+use virtio_pci::virtqueue::{Device, Handled, Identity, Request, Round, VirtioDevice};
 use vm_memory::GuestMemory;
 
 use crate::QUEUE_SIZE;
@@ -61,9 +58,8 @@ impl Disk for SlowDisk {
     }
 }
 
-/// As a synchronous device, it blocks while each request is mapped for `preadv`, and publishes each
-/// completion at once. As an asynchronous one, it sends its requests to the test.
-pub(super) struct TestDevice<T>(pub(super) T);
+/// Blocks while each request is mapped for `preadv`, and publishes each completion at once.
+pub(super) struct TestDevice(pub(super) Gate);
 
 const IDENTITY: Identity = Identity {
     device_type: 42,
@@ -73,51 +69,28 @@ const IDENTITY: Identity = Identity {
     config_length: 0,
 };
 
-impl<T> VirtioDevice for TestDevice<T> {
-    fn offered(&self) -> u64 {
-        features::VERSION_1
-    }
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
+impl VirtioDevice for TestDevice {
     fn reset(&mut self) {}
 }
 
-impl Serve for TestDevice<Gate> {
+impl Device for TestDevice {
     fn identity(&self) -> Identity {
         IDENTITY
     }
 
-    fn serve<R: Ring, M: GuestMemory + ?Sized>(
-        &mut self,
-        _: u16,
-        queue: &mut DeviceQueue<R>,
-        memory: &M,
-        (): &mut (),
-        _: u64,
-    ) -> Result<Notify, QueueError> {
-        let (mut chain, mut iovecs) = (Chain::new(queue.config()), IoVecs::default());
-        let mut notify = Notify::Idle;
-        while let Some(head) = queue.pop(&mut chain)? {
-            chain.writer(memory).map(&mut iovecs).unwrap();
-            self.0.block();
-            iovecs.clear();
-            queue.complete(head, 0).unwrap();
-            notify = queue.flush()?;
-        }
-        Ok(notify)
-    }
-}
-
-impl<M: RequestMemory> ServeAsync<M> for TestDevice<Sender<Request<M>>> {
-    fn identity(&self) -> Identity {
-        IDENTITY
+    fn is_ready(&self, _: u16, _: &()) -> bool {
+        true
     }
 
-    fn notify(&mut self, _: u16, queue: &RequestQueue<M>) {
-        while let Some(request) = queue.pop() {
-            self.0.send(request).unwrap();
-        }
+    fn begin_round(&mut self, round: &mut Round, (): &mut ()) {
+        round.set_limit(1);
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        let mut iovecs = IoVecs::default();
+        request.writer().map(&mut iovecs).unwrap();
+        self.0.block();
+        iovecs.clear();
+        request.complete(0)
     }
 }

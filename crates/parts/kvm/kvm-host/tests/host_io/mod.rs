@@ -4,7 +4,7 @@
 mod devices;
 
 use std::sync::Arc;
-use std::sync::mpsc::channel;
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 
 use kvm_host::{
@@ -13,20 +13,19 @@ use kvm_host::{
 };
 use kvm_ioctls::VmFd;
 use virtio_blk::{BlkConfig, BlkFeatures, VirtioBlk};
-use virtio_pci::virtqueue::testing::{self, segment};
-use virtio_pci::virtqueue::{
-    ActiveConfig, AsyncServer, DriverQueue, HostRing, VirtioDevice, features,
-};
+use virtio_pci::virtqueue::testing::{self, Forwarder, segment};
+use virtio_pci::virtqueue::{ActiveConfig, DriverQueue, HostRing, KeptRequest, features};
 use virtio_rng::{RngFeatures, VirtioRng};
 use vm_device::bus::{MmioAddress, PioAddress};
 use vm_device::{DeviceMmio, DevicePio};
 use vm_memory::{Bytes, GuestAddress};
 use vtd::registers::{GCMD, IQA, IQT, QIE, RTADDR, SRTP, TE};
-use vtd::{DomainId, Iova, format};
+use vtd::{DmaMemory, DomainId, Iova, format};
 
 use crate::{QUEUE_SIZE, create_vm, start_driver_with};
 use devices::{Gate, SlowDisk, TestDevice};
 
+type Dma = DmaMemory<Ram>;
 type Driver<'r> = DriverQueue<HostRing<&'r Ram>>;
 
 const STATUS: u64 = 0x14;
@@ -110,6 +109,23 @@ impl Guest {
         let readable = segment(at, if kind == WRITE { 16 + 512 } else { 16 });
         driver.add(&[readable], &[segment(at + 0x800, 1)]).unwrap();
         let _ = driver.publish().unwrap();
+    }
+
+    fn forwarder(
+        &self,
+    ) -> (
+        VirtioFunction<Forwarder<Dma>, ()>,
+        Receiver<KeptRequest<Dma>>,
+    ) {
+        let mut requests = None;
+        let make_device = |memory: &Dma| {
+            let (mut device, receiver) = Forwarder::new(memory);
+            device.identity.queue_size = QUEUE_SIZE;
+            requests = Some(receiver);
+            device
+        };
+        let function = VirtioFunction::with_dma_memory(&self.irqchip, 5, make_device, ());
+        (function.unwrap(), requests.unwrap())
     }
 
     fn slow_disk(&self) -> (VirtioFunction<VirtioBlk, SlowDisk>, Gate) {
@@ -274,9 +290,8 @@ fn unmap_waits_only_for_a_buffer_that_the_device_still_has_mapped() {
 #[test]
 fn asynchronous_device_wakes_its_thread_and_delays_resets() {
     for (register, value, length) in [(STATUS, 0, 1), (QUEUE_RESET, 1, 2)] {
-        let (guest, (sender, requests)) = (Guest::new(), channel());
-        let server = |memory: &_| AsyncServer::new(TestDevice(sender), memory);
-        let function = VirtioFunction::with_dma_memory(&guest.irqchip, 5, server, ()).unwrap();
+        let guest = Guest::new();
+        let (function, requests) = guest.forwarder();
         let mut driver = guest.start(&function, features::RING_RESET, 0x1_0000);
         offer_buffer(&mut driver, 0x3_0000);
         offer_buffer(&mut driver, 0x3_1000);
@@ -304,15 +319,15 @@ fn asynchronous_device_wakes_its_thread_and_delays_resets() {
 fn end_of_bus_mastering_and_a_pause_wait_for_an_asynchronous_request() {
     for is_pause in [false, true] {
         let guest = Guest::new();
-        let (sender, requests) = channel();
-        let server = |memory: &_| AsyncServer::new(TestDevice(sender), memory);
-        let function = VirtioFunction::with_dma_memory(&guest.irqchip, 5, server, ()).unwrap();
+        let (function, requests) = guest.forwarder();
+        let (stops, stopping) = channel();
+        function.with(|device, ()| device.stops = Some(stops));
         let mut driver = guest.start(&function, 0, 0x1_0000);
         offer_buffer(&mut driver, 0x3_0000);
         function.poll();
         let request = requests.try_recv().unwrap();
         thread::scope(|scope| {
-            let waiter = scope.spawn(|| {
+            scope.spawn(|| {
                 match is_pause {
                     true => function.drain(),
                     false => function.write_config(4, &[2]),
@@ -322,11 +337,7 @@ fn end_of_bus_mastering_and_a_pause_wait_for_an_asynchronous_request() {
                     .write_slice(b"mine", GuestAddress(0x3_0000))
                     .unwrap();
             });
-            while !waiter.is_finished()
-                && function.with(|device, ()| device.resetting_queues()) == 0
-            {
-                thread::yield_now();
-            }
+            stopping.recv().unwrap();
             std::io::Write::write_all(&mut request.writer(), b"disk").unwrap();
             request.complete(4);
         });
@@ -368,8 +379,9 @@ fn mmio_write_that_resets_returns_only_after_the_last_request() {
     const BASE: MmioAddress = MmioAddress(0xc000_0000);
     // These are `Status` and `QueueReady`.
     for register in [0x70, 0x44] {
-        let (guest, (sender, requests)) = (Guest::new(), channel());
-        let server = AsyncServer::new(TestDevice(sender), &Arc::new(guest.ram.clone()));
+        let guest = Guest::new();
+        let (mut server, requests) = Forwarder::new(&Arc::new(guest.ram.clone()));
+        server.identity.queue_size = QUEUE_SIZE;
         let (vm, ram) = (guest.vm.clone(), guest.ram.clone());
         let device = VirtioMmioDevice::new(vm, &guest.irqchip, ram, BASE, 16, server, ()).unwrap();
         let set = |offset, value: u64| device.mmio_write(BASE, offset, &value.to_le_bytes()[..4]);

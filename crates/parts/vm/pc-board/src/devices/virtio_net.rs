@@ -7,7 +7,7 @@ use pci_config::{ConfigSpace, InterruptPin, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::{Cable, NetFeatures, NetState, PairsState, VirtioNet};
 use virtio_pci::VirtioPciState;
-use virtio_pci::virtqueue::{Identity, Serve};
+use virtio_pci::virtqueue::{Device, Identity};
 
 use super::network::SriovRole;
 
@@ -56,7 +56,7 @@ impl VirtioPci {
         messages: bool,
     ) -> (Self, ConfigSpace) {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
-        let identity = Serve::<C>::identity(&net);
+        let identity = Device::<C>::identity(&net);
         let (transport, function) = VirtioTransport::new(identity, Arc::clone(memory), messages);
         (Self::with_transport(transport, net), function)
     }
@@ -70,7 +70,7 @@ impl VirtioPci {
         role: SriovRole,
     ) -> (Self, Claims) {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
-        let (identity, memory) = (Serve::<C>::identity(&net), Arc::clone(memory));
+        let (identity, memory) = (Device::<C>::identity(&net), Arc::clone(memory));
         let (transport, claims) = match role {
             SriovRole::Physical(count) => {
                 let (transport, mut function) = VirtioTransport::physical(identity, memory, count);
@@ -169,7 +169,7 @@ impl VirtioPci {
         self.transport.registers.take_kicked();
         let (asked, net) = (self.driver_queues(), &mut self.net);
         self.transport.serve(asked, |index, queue, memory| {
-            net.serve(index, queue, memory, cable, now)
+            queue.serve(index, net, memory, cable, now)
         });
     }
 
@@ -185,7 +185,7 @@ impl VirtioPci {
             let (waiting, net) = (cable.waiting().len(), &mut self.net);
             self.transport
                 .serve(Identity::queue_bit(queue), |index, queue, memory| {
-                    net.serve(index, queue, memory, cable, now)
+                    queue.serve(index, net, memory, cable, now)
                 });
             if cable.waiting().len() == waiting {
                 break;
@@ -203,31 +203,19 @@ impl VirtioPci {
     }
 
     /// Saves a NIC with one queue pair.
-    pub(super) fn save(&mut self) -> Result<SavedVirtioNet, StateError> {
-        self.put_back();
+    pub(super) fn save(&self) -> Result<SavedVirtioNet, StateError> {
         Ok(SavedVirtioNet {
-            net: self.net.state().map_err(StateError::busy)?,
+            net: self.net.state(),
             registers: self.transport.registers.state().map_err(StateError::busy)?,
         })
     }
 
     /// Saves a multiqueue NIC.
-    pub(super) fn save_pairs(&mut self) -> Result<SavedVirtioPairs, StateError> {
-        self.put_back();
+    pub(super) fn save_pairs(&self) -> Result<SavedVirtioPairs, StateError> {
         Ok(SavedVirtioPairs {
-            net: self.net.pairs_state().map_err(StateError::busy)?,
+            net: self.net.pairs_state(),
             registers: self.transport.registers.state().map_err(StateError::busy)?,
         })
-    }
-
-    /// Returns the receive buffers that the device holds to their queues, so that it can be saved.
-    fn put_back(&mut self) {
-        let transport = self.transport.registers.transport_mut();
-        for pair in 0..self.net.active_pairs() {
-            if let Some(queue) = transport.queue_even_if_blocked(2 * pair) {
-                self.net.put_back_on(pair, queue);
-            }
-        }
     }
 
     pub(super) fn restore(&mut self, saved: SavedVirtioNet) -> Result<(), StateError> {

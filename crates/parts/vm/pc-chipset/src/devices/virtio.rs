@@ -6,13 +6,14 @@ mod transport;
 
 use std::io;
 use std::sync::Arc;
+use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use pci_config::MsiMessage;
 use serde::{Deserialize, Serialize};
 use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues, try_drain};
-use virtio_pci::virtqueue::{DeviceQueue, Notify, Pending, QueueError};
-use virtio_pci::{Identity, VirtioDevice, VirtioPci, VirtioPciState};
+use virtio_pci::virtqueue::{self, Pending, Runner};
+use virtio_pci::{VirtioDevice, VirtioPci, VirtioPciState};
 
 use crate::board::{
     BusMemory, BusRing, Claimed, Claims, Context, Device, HostSide, PciFunction, Place, Saved,
@@ -25,66 +26,18 @@ pub use transport::VirtioTransport;
 
 /// How often a waiting vCPU looks at a device's requests. The board has no waker.
 const DRAIN_INTERVAL: Duration = Duration::from_micros(100);
+/// How often the board looks at a device that other threads work for, in nanoseconds of its time.
+const THREAD_POLL_NS: u64 = 100_000;
 
 /// A virtio device that a [`VirtioSlot`] puts on the board.
-pub trait VirtioFunction: VirtioDevice + 'static {
+pub trait VirtioFunction: virtqueue::Device + 'static {
     /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
-    /// The device type, PCI class and queue layout.
-    fn identity(&self) -> Identity;
-
-    /// Processes a queue after a kick, or while the device [`wants`](Self::wants) it. Returns
-    /// whether to interrupt the driver.
-    ///
-    /// # Errors
-    ///
-    /// If the driver violated the queue protocol; the device then needs a reset.
-    fn serve(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<BusRing>,
-        memory: &BusMemory,
-        now: u64,
-    ) -> Result<Notify, QueueError>;
-
-    /// As [`Serve::drain`](virtio_pci::virtqueue::Serve::drain), when the guest turns bus mastering
-    /// off. Only a device whose requests access memory on other threads needs this. The vCPU then
-    /// waits until [`resetting_queues`](VirtioDevice::resetting_queues) is clear.
-    ///
-    /// # Errors
-    ///
-    /// As [`serve`](Self::serve).
-    fn drain_queue(
-        &mut self,
-        _index: u16,
-        _queue: &mut DeviceQueue<BusRing>,
-        _memory: &BusMemory,
-    ) -> Result<Notify, QueueError> {
-        Ok(Notify::Idle)
-    }
-
-    /// A [bitmask](Identity::queue_bit) of the queues that need processing even without a kick.
-    fn wants(&self) -> u64 {
-        0
-    }
-
-    /// The polling interval for [`wants`](Self::wants) in nanoseconds, for devices with
+    /// The polling interval for [`wants`](virtqueue::Device::wants) in nanoseconds, for devices with
     /// asynchronous host input. `None` disables polling.
     fn look_every(&self) -> Option<u64> {
         None
-    }
-
-    /// The next timer deadline, in nanoseconds of board time. At that time, the board serves the
-    /// queues that [`wants`](Self::wants) names, and all queues if the deadline is then still due.
-    fn next_deadline(&self) -> Option<u64> {
-        None
-    }
-
-    /// Whether the configuration changed since the last call, which triggers a configuration
-    /// interrupt.
-    fn take_configuration_change(&mut self) -> bool {
-        false
     }
 
     /// As [`HostSide::take_error`].
@@ -128,7 +81,9 @@ pub trait VirtioFunction: VirtioDevice + 'static {
 /// A virtio device, its registers and its memory.
 #[derive(Debug)]
 pub struct VirtioSlot<D> {
-    device: D,
+    runner: Runner<D>,
+    /// Whether the device has kept its waker. The board has no thread to wake, so it polls instead.
+    has_waker: bool,
     transport: VirtioTransport,
     /// The time of the next poll for host input or for remaining requests.
     next_poll_ns: Option<u64>,
@@ -136,6 +91,13 @@ pub struct VirtioSlot<D> {
     is_served: bool,
     /// How often the guest had turned bus mastering off at its last write to configuration space.
     bus_master_clears: u64,
+}
+
+struct Unheard;
+
+#[expect(clippy::manual_noop_waker, reason = "its clones are counted")]
+impl Wake for Unheard {
+    fn wake(self: Arc<Self>) {}
 }
 
 #[derive(Serialize, Deserialize)]
@@ -154,27 +116,38 @@ impl<D: VirtioFunction> VirtioSlot<D> {
 
     /// Like [`new`](Self::new), with an explicit view of memory.
     #[must_use]
-    pub fn with_memory(device: D, memory: Arc<BusMemory>) -> Self {
+    pub fn with_memory(mut device: D, memory: Arc<BusMemory>) -> Self {
         let (transport, _) = VirtioTransport::new(device.identity(), memory, true);
-        Self {
-            next_poll_ns: device.look_every(),
-            device,
+        let unheard = Arc::new(Unheard);
+        device.set_waker(&Waker::from(Arc::clone(&unheard)));
+        let mut slot = Self {
+            runner: Runner::new(device, ()),
+            has_waker: Arc::strong_count(&unheard) > 1,
             transport,
+            next_poll_ns: None,
             is_served: false,
             bus_master_clears: 0,
-        }
+        };
+        slot.next_poll_ns = slot.poll_interval();
+        slot
+    }
+
+    fn poll_interval(&self) -> Option<u64> {
+        let has_threads = self.has_waker || self.runner.has_kept_requests();
+        let for_threads = has_threads.then_some(THREAD_POLL_NS);
+        self.device().look_every().or(for_threads)
     }
 
     /// The device.
     #[must_use]
     pub fn device(&self) -> &D {
-        &self.device
+        &self.runner.device
     }
 
     /// Mutable access to the device, for use within
     /// [`Board::with_device`](crate::Board::with_device).
     pub fn device_mut(&mut self) -> &mut D {
-        &mut self.device
+        &mut self.runner.device
     }
 
     /// Counts of register accesses, kicks and interrupts.
@@ -184,13 +157,17 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     }
 
     /// Waits until none of the device's requests accesses memory any more.
-    fn drain(&mut self) {
-        let mut drain = |device: &mut D| {
+    fn drain(&mut self, now: u64) {
+        // Other requests access memory only during a round.
+        if !self.runner.has_kept_requests() {
+            return;
+        }
+        let mut drain = |runner: &mut Runner<D>| {
             (self.transport).serve(u64::MAX, |index, queue, memory| {
-                device.drain_queue(index, queue, memory)
+                runner.drain(index, queue, memory, now)
             });
         };
-        while !try_drain(&mut self.device, &mut drain, D::resetting_queues) {
+        while !try_drain(&mut self.runner, &mut drain, Runner::resetting_queues) {
             std::thread::sleep(DRAIN_INTERVAL);
         }
     }
@@ -198,18 +175,18 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     /// Processes the queues that were kicked or for which the device has pending work.
     fn serve(&mut self, board: &Context<'_>) {
         self.is_served = true;
-        let every = self.device.look_every();
-        self.next_poll_ns = every.map(|every| board.now().saturating_add(every));
-        if !board.is_bus_master() {
-            return;
+        let mut pending = Pending::None;
+        if board.is_bus_master() {
+            let kicked = self.transport.registers.take_kicked();
+            pending = serve_queues(&mut SlotQueues(self), kicked, board.now());
         }
-        let kicked = self.transport.registers.take_kicked();
-        let pending = serve_queues(&mut SlotQueues(self), kicked, board.now());
+        let every = self.poll_interval();
+        self.next_poll_ns = every.map(|every| board.now().saturating_add(every));
         // A device with a timer is served again anyway, and recordings depend on when that happens.
         if pending == Pending::More && self.next_deadline().is_none() {
             self.next_poll_ns = Some(board.now());
         }
-        if self.device.take_configuration_change() {
+        if board.is_bus_master() && self.runner.device.take_configuration_change() {
             self.transport.registers.configuration_changed();
         }
     }
@@ -220,23 +197,24 @@ struct SlotQueues<'s, D>(&'s mut VirtioSlot<D>);
 
 impl<D: VirtioFunction> Queues for SlotQueues<'_, D> {
     fn count(&self) -> u16 {
-        self.0.device.identity().queues
+        self.0.runner.device.identity().queues
     }
 
     fn wants(&self) -> u64 {
-        self.0.device.wants()
+        self.0.runner.wants()
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.0.device.next_deadline()
+        self.0.runner.device.next_deadline()
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
-        let (device, mut has_progressed) = (&mut self.0.device, false);
+        let runner = &mut self.0.runner;
+        let mut has_progressed = false;
         self.0.transport.serve_queue(index, |queue, memory| {
             let served;
             (served, has_progressed) =
-                observe(queue, |queue| device.serve(index, queue, memory, now));
+                observe(queue, |queue| runner.serve(index, queue, memory, now));
             served
         });
         has_progressed
@@ -245,13 +223,15 @@ impl<D: VirtioFunction> Queues for SlotQueues<'_, D> {
 
 impl<D: VirtioFunction> Claimed for VirtioSlot<D> {
     fn claims(&mut self) -> Claims {
-        Claims::function(VirtioPci::<BusRing>::configuration(&self.device.identity()))
+        Claims::function(VirtioPci::<BusRing>::configuration(
+            &self.runner.device.identity(),
+        ))
     }
 }
 
 impl<D: VirtioFunction> Device for VirtioSlot<D> {
     fn name(&self) -> &str {
-        self.device.name()
+        self.runner.device.name()
     }
 
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
@@ -259,7 +239,7 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
             self.serve(board);
             self.transport
                 .registers
-                .read(offset, data, &mut self.device);
+                .read(offset, data, &mut self.runner);
         }
     }
 
@@ -267,13 +247,13 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
         if let Place::Window { offset, .. } = at {
             self.transport
                 .registers
-                .write(offset, data, &mut self.device);
+                .write(offset, data, &mut self.runner);
             self.serve(board);
         }
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let times = [self.next_poll_ns, self.device.next_deadline()];
+        let times = [self.next_poll_ns, self.runner.device.next_deadline()];
         times.into_iter().flatten().min()
     }
 
@@ -306,21 +286,22 @@ impl<D: VirtioFunction> PciFunction for VirtioSlot<D> {
         if let Some(space) = board.function() {
             self.transport
                 .registers
-                .read_window(register, space, &mut self.device);
+                .read_window(register, space, &mut self.runner);
         }
     }
 
     fn after_config_write(&mut self, register: u16, _: &[u8], board: &mut Context<'_>) {
+        let now = board.now();
         if let Some(space) = board.function() {
             // The guest may reuse its buffers once it has turned bus mastering off. The transport
             // learns of that in `write_window`, and lends the queues until then.
             if !space.is_bus_master() && space.bus_master_clears() != self.bus_master_clears {
-                self.drain();
+                self.drain(now);
             }
             self.bus_master_clears = space.bus_master_clears();
             self.transport
                 .registers
-                .write_window(register, space, &mut self.device);
+                .write_window(register, space, &mut self.runner);
         }
         self.serve(board);
     }
@@ -328,15 +309,15 @@ impl<D: VirtioFunction> PciFunction for VirtioSlot<D> {
 
 impl<D: VirtioFunction> HostSide for VirtioSlot<D> {
     fn take_error(&mut self) -> Option<io::Error> {
-        self.device.take_error()
+        self.runner.device.take_error()
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        self.device.finish()
+        self.runner.device.finish()
     }
 
     fn contents(&mut self) -> Option<u64> {
-        self.device.contents()
+        self.runner.device.contents()
     }
 }
 
@@ -345,17 +326,24 @@ impl<D: VirtioFunction> Saved for VirtioSlot<D> {
         self.transport
             .registers
             .transport_mut()
-            .poll_resets(&self.device);
+            .poll_resets(&self.runner);
         let state = SavedParts {
             registers: self.transport.registers.state().map_err(StateError::busy)?,
-            device: self.device.save()?,
+            device: self.runner.device.save()?,
         };
         Ok(Section::new(1, &state))
     }
 
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let state: SavedParts = saved.get(1)?;
-        self.device.restore(&state.device)?;
-        self.transport.restore(&state.registers)
+        self.runner.device.restore(&state.device)?;
+        self.transport.restore(&state.registers)?;
+        let transport = self.transport.registers.transport_mut();
+        for index in 0..transport.identity().queues {
+            if let Some(queue) = transport.queue_even_if_blocked(index) {
+                self.runner.resume(index, queue);
+            }
+        }
+        Ok(())
     }
 }

@@ -1,9 +1,11 @@
 //! Pairs a virtio device model with its backend.
 
 use std::io;
+use std::task::Waker;
 
-use pc_chipset::{BusMemory, BusRing, Section, StateError, VirtioFunction};
-use virtio_pci::virtqueue::{DeviceQueue, Notify, QueueError, Serve};
+use pc_chipset::{Section, StateError, VirtioFunction};
+use virtio_pci::virtqueue::vm_memory::GuestMemory;
+use virtio_pci::virtqueue::{Device, Handled, Request, Round};
 use virtio_pci::{Identity, VirtioDevice};
 
 /// A virtio device and its backend, such as a block device's image, or `()` if it needs none.
@@ -12,7 +14,6 @@ pub struct Backed<V, B = ()> {
     name: &'static str,
     pub(super) device: V,
     pub(super) behind: B,
-    poll_interval_ns: Option<u64>,
 }
 
 /// The board's interface to the backend of a device `V`: host errors and snapshots.
@@ -71,19 +72,7 @@ impl<V, B> Backed<V, B> {
             name,
             device,
             behind,
-            poll_interval_ns: None,
         }
-    }
-
-    /// Makes the board check for the device's work at this interval of board time. The board has no
-    /// thread that could be woken, so an `AsyncServer` needs this to publish its completions.
-    ///
-    /// A vCPU that turns bus mastering off waits for the requests of such a device, so another
-    /// thread or `stop_queue` must return them.
-    #[must_use]
-    pub fn with_poll_interval(mut self, nanoseconds: u64) -> Self {
-        self.poll_interval_ns = Some(nanoseconds.max(1));
-        self
     }
 
     /// The device.
@@ -99,7 +88,7 @@ impl<V, B> Backed<V, B> {
     }
 }
 
-impl<V: Serve<B>, B> VirtioDevice for Backed<V, B> {
+impl<V: Device<B>, B> VirtioDevice for Backed<V, B> {
     fn offered(&self) -> u64 {
         self.device.offered()
     }
@@ -127,60 +116,57 @@ impl<V: Serve<B>, B> VirtioDevice for Backed<V, B> {
     fn reset_queue(&mut self, index: u16) {
         self.device.reset_queue(index);
     }
-
-    fn resetting_queues(&self) -> u64 {
-        self.device.resetting_queues()
-    }
 }
 
-impl<V: Serve<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
-    fn name(&self) -> &str {
-        self.name
-    }
-
+impl<V: Device<B>, B> Device for Backed<V, B> {
     fn identity(&self) -> Identity {
         self.device.identity()
     }
 
-    fn serve(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<BusRing>,
-        memory: &BusMemory,
-        now: u64,
-    ) -> Result<Notify, QueueError> {
-        self.device
-            .serve(index, queue, memory, &mut self.behind, now)
+    fn is_ready(&self, queue: u16, (): &()) -> bool {
+        self.device.is_ready(queue, &self.behind)
     }
 
-    fn drain_queue(
-        &mut self,
-        index: u16,
-        queue: &mut DeviceQueue<BusRing>,
-        memory: &BusMemory,
-    ) -> Result<Notify, QueueError> {
-        // Other devices access memory only while they are served, and recordings depend on which
-        // chains they hold.
-        if self.poll_interval_ns.is_none() {
-            return Ok(Notify::Idle);
-        }
-        self.device.drain(index, queue, memory, &mut self.behind)
+    fn handle<M: GuestMemory + ?Sized>(&mut self, request: Request<'_, M>, (): &mut ()) -> Handled {
+        self.device.handle(request, &mut self.behind)
     }
 
-    fn wants(&self) -> u64 {
-        self.device.wants(&self.behind)
+    fn begin_round(&mut self, round: &mut Round, (): &mut ()) {
+        self.device.begin_round(round, &mut self.behind);
     }
 
-    fn look_every(&self) -> Option<u64> {
-        self.poll_interval_ns.or_else(|| self.behind.look_every())
+    fn end_round(&mut self, round: &Round, (): &mut ()) {
+        self.device.end_round(round, &mut self.behind);
+    }
+
+    fn stop_queue(&mut self, queue: u16, (): &mut ()) {
+        self.device.stop_queue(queue, &mut self.behind);
+    }
+
+    fn set_waker(&mut self, waker: &Waker) {
+        self.device.set_waker(waker);
     }
 
     fn next_deadline(&self) -> Option<u64> {
         self.device.next_deadline()
     }
 
+    fn wants(&self, (): &()) -> u64 {
+        self.device.wants(&self.behind)
+    }
+
     fn take_configuration_change(&mut self) -> bool {
         self.device.take_configuration_change()
+    }
+}
+
+impl<V: Device<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    fn look_every(&self) -> Option<u64> {
+        self.behind.look_every()
     }
 
     fn take_error(&mut self) -> Option<io::Error> {

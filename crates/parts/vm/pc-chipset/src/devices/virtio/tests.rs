@@ -4,6 +4,9 @@ use std::rc::Rc;
 use guest_boot::kernel::allocate_ram;
 use pc_platform::{Mmio, PortIo};
 
+use virtio_pci::virtqueue::vm_memory::GuestMemory;
+use virtio_pci::virtqueue::{Handled, Identity, Request};
+
 use super::*;
 use crate::board::{Board, BoardConfig};
 
@@ -11,18 +14,6 @@ use crate::board::{Board, BoardConfig};
 struct Idle(Rc<Cell<u32>>);
 
 impl VirtioDevice for Idle {
-    fn offered(&self) -> u64 {
-        0
-    }
-
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-
-    fn read_config(&self, _: u64, data: &mut [u8]) {
-        data.fill(0);
-    }
-
     fn reset(&mut self) {}
 }
 
@@ -30,7 +21,9 @@ impl VirtioFunction for Idle {
     fn name(&self) -> &'static str {
         "idle"
     }
+}
 
+impl virtqueue::Device for Idle {
     fn identity(&self) -> Identity {
         Identity {
             device_type: 0x3f,
@@ -41,17 +34,15 @@ impl VirtioFunction for Idle {
         }
     }
 
-    fn serve(
-        &mut self,
-        _: u16,
-        _: &mut DeviceQueue<BusRing>,
-        _: &BusMemory,
-        _: u64,
-    ) -> Result<Notify, QueueError> {
+    fn is_ready(&self, _: u16, _: &()) -> bool {
+        true
+    }
+
+    fn handle<M: GuestMemory + ?Sized>(&mut self, _: Request<'_, M>, _: &mut ()) -> Handled {
         unreachable!("no queue was kicked")
     }
 
-    fn wants(&self) -> u64 {
+    fn wants(&self, _: &()) -> u64 {
         self.0.set(self.0.get() + 1);
         0
     }
