@@ -14,7 +14,7 @@ pub(crate) struct Ticket {
     pub(crate) head: Head,
     /// The queue's count of chains after this one was popped. A recovered chain has none, because
     /// it is no longer in the ring.
-    sequence: Option<u64>,
+    pub(crate) sequence: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl<R: Ring> Source for DeviceQueue<R> {
         if head.is_none() && self.enable_kicks().ok()? == Pending::More {
             head = self.take(chain).ok()?;
         }
-        Some(Ticket::new(head?, self))
+        Some(Ticket::new(head?, self.counters().chains))
     }
 
     fn size(&self) -> usize {
@@ -71,8 +71,8 @@ impl<R: Ring> Source for DeviceQueue<R> {
 
 impl Ticket {
     #[inline(always)]
-    fn new<R: Ring>(head: Head, queue: &DeviceQueue<R>) -> Self {
-        let sequence = Some(queue.counters().chains);
+    pub(crate) fn new(head: Head, sequence: u64) -> Self {
+        let sequence = Some(sequence);
         Self { head, sequence }
     }
 
@@ -125,15 +125,6 @@ impl Flight {
         Some(taken.ticket)
     }
 
-    /// Puts the ring's next chain into `chain`.
-    #[inline(always)]
-    pub(crate) fn take<R: Ring>(
-        queue: &mut DeviceQueue<R>,
-        chain: &mut Chain,
-    ) -> Result<Option<Ticket>, QueueError> {
-        Ok(queue.take(chain)?.map(|head| Ticket::new(head, queue)))
-    }
-
     /// Gives the current request further chains with `missing` writable bytes.
     pub(crate) fn gather(&mut self, source: &mut dyn Source, mut missing: u64) -> Room {
         self.gathered = 0;
@@ -173,27 +164,16 @@ impl Flight {
         gathered.iter().map(|taken| &taken.chain)
     }
 
-    /// Does what the device has chosen for the current request. Returns whether the request now
-    /// waits for the driver to add chains.
+    /// Returns whether the current request has looked for further chains.
     #[inline(always)]
-    pub(crate) fn settle<R: Ring>(
-        &mut self,
-        queue: &mut DeviceQueue<R>,
-        ticket: Ticket,
-        chain: &Chain,
-        outcome: Outcome,
-    ) -> Result<bool, QueueError> {
-        match outcome {
-            Outcome::Completed(written) if self.further.is_empty() => {
-                self.is_starved = false;
-                self.complete(queue, ticket.head, written).map(|()| false)
-            }
-            _ => self.settle_slowly(queue, ticket, chain, outcome),
-        }
+    pub(crate) fn has_gathered(&self) -> bool {
+        !self.further.is_empty() || self.is_starved
     }
 
+    /// Does what the device has chosen for the current request. Returns whether the request now
+    /// waits for the driver to add chains.
     #[inline(never)]
-    fn settle_slowly<R: Ring>(
+    pub(crate) fn settle<R: Ring>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         ticket: Ticket,
@@ -307,7 +287,7 @@ impl Flight {
     }
 
     #[inline(always)]
-    fn complete<R: Ring>(
+    pub(crate) fn complete<R: Ring>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         head: Head,

@@ -140,6 +140,7 @@ impl Returns {
         work()
     }
 
+    #[inline]
     fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
@@ -186,13 +187,10 @@ impl<T> Keeper<T> {
         }
     }
 
-    /// Makes requests return to `returns`, which cancels those of the queue that used it before.
+    /// Returns whether requests return to `returns`, and have not been cancelled.
     #[inline(always)]
-    pub(crate) fn attach(&mut self, returns: &Arc<Returns>) {
-        if !Arc::ptr_eq(returns, &self.returns) || returns.generation() != self.generation {
-            returns.cancel();
-            *self = Self::new(Arc::clone(returns));
-        }
+    pub(crate) fn is_attached(&self, returns: &Arc<Returns>) -> bool {
+        Arc::ptr_eq(returns, &self.returns) && returns.generation() == self.generation
     }
 
     pub(crate) fn returns(&self) -> &Returns {

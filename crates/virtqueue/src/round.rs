@@ -18,7 +18,7 @@ pub struct Round {
 
 /// The choices with which softmetal's own devices decide when the driver is notified. Recordings of
 /// VMs depend on them, and a device that makes one is responsible for its consequence.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timing {
     /// Kicks are not disabled. After a restore, `wants` must name a queue that has requests left.
     pub leaves_kicks: bool,
@@ -49,6 +49,14 @@ impl Round {
             reads_tables: false,
             has_requests_left: false,
             timing: Timing::default(),
+        }
+    }
+
+    /// Allows another ring of requests after a publication, unless the device has set a limit.
+    /// Nothing more is published until the end, so a correct driver cannot exceed that.
+    pub(crate) fn renew_limit(&mut self, size: u16) {
+        if !self.is_limited {
+            self.limit = size.into();
         }
     }
 

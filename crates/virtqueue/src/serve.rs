@@ -5,10 +5,15 @@ use std::sync::Arc;
 
 use vm_memory::GuestMemory;
 
-use crate::flight::Flight;
-use crate::kept::Returns;
+use crate::device::DeviceSide;
+use crate::flight::{Flight, Source, Ticket};
+use crate::kept::{Keeper, Returns};
+use crate::request::Outcome;
+use crate::round::Timing;
+use crate::split_device::SplitDevice;
 use crate::{
-    Chain, Device, DeviceQueue, Handled, Notify, Pending, QueueError, Request, Ring, Round,
+    Chain, Device, DeviceQueue, Fault, Handled, Head, Notify, Pending, QueueError, Request, Ring,
+    Round,
 };
 
 /// What a queue keeps between its rounds.
@@ -38,6 +43,25 @@ enum End {
     NotReady,
     /// A request has enabled kicks for further chains.
     Starved,
+}
+
+/// How far the fast path has got with a round.
+#[derive(Clone, Copy)]
+enum Stage {
+    Begun,
+    /// The device has got requests, and may get more unless there is an `End`.
+    HandedOut(Option<End>),
+    /// Those have been published, but the driver has added more.
+    Published(Notify),
+    Done(Notify),
+}
+
+/// What the fast path leaves of a round.
+struct Rest {
+    serving: Box<Serving>,
+    round: Round,
+    stage: Result<Stage, QueueError>,
+    had_kept: bool,
 }
 
 impl<R: Ring> DeviceQueue<R> {
@@ -85,8 +109,83 @@ impl<R: Ring> DeviceQueue<R> {
         }
         let mut round = Round::new(turn.index, turn.now, self.config().config().size);
         device.begin_round(&mut round, backend);
-        let mut notify = Notify::Idle;
-        let offered = self.offer(&mut serving, &mut round, turn, device, backend, &mut notify);
+        round.limit = round.limit.max(1);
+        let is_plain = !had_kept && !turn.is_draining && round.timing == Timing::default();
+        let stage = match is_plain && self.can_pass_chains() {
+            true => self.run_fast_path(&mut serving, &mut round, turn, device, backend),
+            false => Ok(Stage::Begun),
+        };
+        let Ok(Stage::Done(notify)) = stage else {
+            let rest = Rest {
+                serving,
+                round,
+                stage,
+                had_kept,
+            };
+            return self.finish_round(rest, turn, device, backend);
+        };
+        round.timing.has_kicks_enabled = true;
+        device.end_round(&round, backend);
+        self.is_left_behind = false;
+        self.serving = Some(serving);
+        Ok(notify)
+    }
+
+    #[inline(always)]
+    fn can_pass_chains(&self) -> bool {
+        let can_pass = matches!(&self.side, DeviceSide::Split(side) if side.can_pass_chains());
+        can_pass && self.journal.is_none() && !self.is_polled && self.error().is_none()
+    }
+
+    /// Does the first attempt of [`offer`](Self::offer), for a split queue without chains in flight.
+    #[inline(always)]
+    fn run_fast_path<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
+        &mut self,
+        serving: &mut Serving,
+        round: &mut Round,
+        turn: &Turn<'_, M, impl Fn(&Chain) -> bool>,
+        device: &mut D,
+        backend: &mut B,
+    ) -> Result<Stage, QueueError> {
+        self.suppress_kicks(round)?;
+        match self.pass_chains(serving, round, turn, device, backend)? {
+            Some(End::Empty) if round.timing == Timing::default() => {}
+            end => return Ok(Stage::HandedOut(end)),
+        }
+        let notify = self.publish_with_kicks()?;
+        Ok(match self.pending() {
+            Ok(Pending::None) => Stage::Done(notify),
+            _ => Stage::Published(notify),
+        })
+    }
+
+    /// The decisions about kicks and about the interrupt each need a fence, so they share one.
+    #[inline(always)]
+    fn publish_with_kicks(&mut self) -> Result<Notify, Fault> {
+        self.request_kicks()?;
+        let notify = self.flush()?;
+        if notify == Notify::Idle {
+            self.ring().fence()?;
+        }
+        Ok(notify)
+    }
+
+    #[inline(never)]
+    fn finish_round<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
+        &mut self,
+        Rest {
+            mut serving,
+            mut round,
+            stage,
+            had_kept,
+        }: Rest,
+        turn: &Turn<'_, M, impl Fn(&Chain) -> bool>,
+        device: &mut D,
+        backend: &mut B,
+    ) -> Result<Notify, QueueError> {
+        let offered = stage
+            .and_then(|stage| self.offer(&mut serving, &mut round, turn, device, backend, stage));
+        let mut notify = offered.unwrap_or(Notify::Idle);
         if let Err(error) = offered {
             self.fail(error);
         }
@@ -105,7 +204,7 @@ impl<R: Ring> DeviceQueue<R> {
         self.error().map_or(Ok(notify), Err)
     }
 
-    /// Hands out requests, publishes them, and leaves kicks so that no request can be missed.
+    /// Goes on from `stage`: hands out requests, publishes them, and leaves kicks so that no request can be missed.
     #[inline(always)]
     fn offer<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
         &mut self,
@@ -114,23 +213,40 @@ impl<R: Ring> DeviceQueue<R> {
         turn: &Turn<'_, M, impl Fn(&Chain) -> bool>,
         device: &mut D,
         backend: &mut B,
-        notify: &mut Notify,
-    ) -> Result<(), QueueError> {
-        self.error().map_or(Ok(()), Err)?;
-        if round.timing.checks_interrupt {
-            *notify = self.needs_interrupt()?;
-        }
-        if round.reads_tables {
-            self.treat_tables_as_readable();
-        }
-        let retries = serving.flight.begin_retries(!round.timing.skips_postponed);
-        round.limit = round.limit.max(1) + u32::try_from(retries).unwrap_or(0);
+        stage: Stage,
+    ) -> Result<Notify, QueueError> {
         let first_chain = self.counters().chains;
+        let mut notify = Notify::Idle;
+        let mut first_end = None;
         let mut may_publish_early = !round.timing.delays_interrupt;
+        match stage {
+            Stage::Begun => {
+                self.error().map_or(Ok(()), Err)?;
+                if round.timing.checks_interrupt {
+                    notify = self.needs_interrupt()?;
+                }
+                if round.reads_tables {
+                    self.treat_tables_as_readable();
+                }
+                let retries = serving.flight.begin_retries(!round.timing.skips_postponed);
+                round.limit += u32::try_from(retries).unwrap_or(0);
+            }
+            Stage::HandedOut(end) => first_end = end,
+            Stage::Published(published) | Stage::Done(published) => {
+                notify = published;
+                may_publish_early = false;
+                round.renew_limit(self.config().config().size);
+            }
+        }
         let mut attempts = u32::from(self.config().config().size) + 2;
         self.is_left_behind = loop {
-            self.suppress_kicks(round)?;
-            let end = self.hand_out(serving, round, turn, device, backend)?;
+            let end = match first_end.take() {
+                Some(end) => end,
+                None => {
+                    self.suppress_kicks(round)?;
+                    self.hand_out(serving, round, turn, device, backend)?
+                }
+            };
             let polls = round.timing.polls && self.counters().chains != first_chain;
             if end == End::Starved {
                 break false;
@@ -139,28 +255,22 @@ impl<R: Ring> DeviceQueue<R> {
                 self.suppress_kicks(round)?;
                 break true;
             }
-            self.request_kicks()?;
-            // The decisions about kicks and about the interrupt each need a fence. The first
-            // attempt publishes at once, so that they share one.
             let is_first_attempt = mem::take(&mut may_publish_early);
-            let published = match is_first_attempt {
-                true => self.flush()?,
-                false => Notify::Idle,
-            };
-            if published == Notify::Idle {
+            if is_first_attempt {
+                notify = notify.or(self.publish_with_kicks()?);
+            } else {
+                self.request_kicks()?;
                 self.ring().fence()?;
             }
-            *notify = notify.or(published);
             if self.pending()? == Pending::None {
                 if is_first_attempt {
                     self.is_left_behind = false;
-                    return Ok(());
+                    return Ok(notify);
                 }
                 break false;
             }
             if is_first_attempt && !round.is_limited {
-                // Nothing more is published until the end, so a correct driver cannot exceed this.
-                round.limit = self.config().config().size.into();
+                round.renew_limit(self.config().config().size);
             } else if end == End::Limit {
                 round.has_requests_left = true;
                 self.suppress_kicks(round)?;
@@ -176,12 +286,81 @@ impl<R: Ring> DeviceQueue<R> {
         if round.timing.delays_interrupt {
             round.timing.owes_interrupt = self.flush_without_interrupt()?;
         } else {
-            *notify = notify.or(self.flush()?);
+            notify = notify.or(self.flush()?);
         }
-        Ok(())
+        Ok(notify)
     }
 
+    /// Like [`hand_out`](Self::hand_out), but records nothing about a chain that is completed at
+    /// once. Returns `None` after the first other one.
     #[inline(always)]
+    fn pass_chains<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
+        &mut self,
+        Serving { chain, flight }: &mut Serving,
+        round: &mut Round,
+        turn: &Turn<'_, M, impl Fn(&Chain) -> bool>,
+        device: &mut D,
+        backend: &mut B,
+    ) -> Result<Option<End>, QueueError> {
+        let [mut position, _] = self.split().positions();
+        let mut end = self.split().known_end();
+        let result = loop {
+            if !device.is_ready(turn.index, backend) {
+                break Ok(End::NotReady);
+            }
+            if round.limit == 0 {
+                break Ok(End::Limit);
+            }
+            if position == end {
+                match self.split().reload_end(position) {
+                    Ok(reloaded) if reloaded == end => break Ok(End::Empty),
+                    Ok(reloaded) => end = reloaded,
+                    Err(error) => break Err(error),
+                }
+            }
+            let id = match self.split().peek(position, chain) {
+                Ok(id) if (turn.accepts)(chain) => id,
+                Ok(_) => break Ok(End::NotReady),
+                Err(error) => break Err(error),
+            };
+            round.limit -= 1;
+            let writable = chain.writable_bytes();
+            let mut peeked = Peeked {
+                queue: self,
+                position,
+                end,
+                id,
+                sequence: None,
+            };
+            let request = Request {
+                chain,
+                id,
+                memory: turn.memory,
+                round,
+                flight,
+                source: &mut peeked,
+            };
+            let Handled(outcome) = device.handle(request, backend);
+            if let Outcome::Completed(written) = outcome
+                && peeked.sequence.is_none()
+                && u64::from(written) <= writable
+            {
+                if let Err(fault) = self.split().write_element(position, id, written) {
+                    flight.has_lost_completion = true;
+                    break Err(fault.into());
+                }
+                position = position.wrapping_add(1);
+                continue;
+            }
+            let ticket = Ticket::new(Head::new(id, position, 1, writable), peeked.pop());
+            let is_starved = flight.settle(self, ticket, chain, outcome)?;
+            return Ok(is_starved.then_some(End::Starved));
+        };
+        self.split().pass(position, end);
+        result.map(Some)
+    }
+
+    #[inline(never)]
     fn hand_out<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
         &mut self,
         Serving { chain, flight }: &mut Serving,
@@ -194,33 +373,49 @@ impl<R: Ring> DeviceQueue<R> {
             if round.limit == 0 {
                 return Ok(End::Limit);
             }
-            let ticket = match flight.retry(chain) {
-                Some(ticket) => ticket,
+            let (head, sequence) = match flight.retry(chain) {
+                Some(Ticket { head, sequence }) => (head, sequence),
                 None if turn.is_draining => break,
-                None => match Flight::take(self, chain)? {
-                    Some(ticket) => ticket,
+                None => match self.take(chain)? {
+                    Some(head) => (head, Some(self.counters().chains)),
                     None => return Ok(End::Empty),
                 },
             };
             if !(turn.accepts)(chain) {
-                flight.put_back(self, ticket, chain);
+                flight.put_back(self, Ticket { head, sequence }, chain);
                 break;
             }
             round.limit -= 1;
             let request = Request {
                 chain,
-                id: ticket.head.id,
+                id: head.id,
                 memory: turn.memory,
                 round,
                 flight,
                 source: self,
             };
-            let Handled(outcome) = device.handle(request, backend);
-            if flight.settle(self, ticket, chain, outcome)? {
-                return Ok(End::Starved);
+            match device.handle(request, backend).0 {
+                Outcome::Completed(written) if !flight.has_gathered() => {
+                    flight.complete(self, head, written)?;
+                }
+                outcome => {
+                    // Passing `head` itself would keep it in memory on the path above too.
+                    let head = Head { ..head };
+                    if flight.settle(self, Ticket { head, sequence }, chain, outcome)? {
+                        return Ok(End::Starved);
+                    }
+                }
             }
         }
         Ok(End::NotReady)
+    }
+
+    #[inline(always)]
+    fn split(&mut self) -> &mut SplitDevice<R> {
+        match &mut self.side {
+            DeviceSide::Split(side) => side,
+            DeviceSide::Packed(_) => unreachable!("the fast path is for split queues"),
+        }
     }
 
     #[inline(always)]
@@ -261,11 +456,20 @@ impl<R: Ring> DeviceQueue<R> {
         error.map_or(Ok(notify), Err)
     }
 
-    /// Makes this queue's kept requests return to `returns`.
+    /// Makes this queue's kept requests return to `returns`, which cancels those of the queue that
+    /// used it before.
     #[inline(always)]
     pub(crate) fn attach(&mut self, returns: &Arc<Returns>) {
+        if !(self.flight()).is_some_and(|flight| flight.keeper.is_attached(returns)) {
+            self.attach_anew(returns);
+        }
+    }
+
+    #[cold]
+    fn attach_anew(&mut self, returns: &Arc<Returns>) {
         let mut serving = self.take_serving();
-        serving.flight.keeper.attach(returns);
+        returns.cancel();
+        serving.flight.keeper = Keeper::new(Arc::clone(returns));
         self.serving = Some(serving);
     }
 
@@ -284,5 +488,38 @@ impl<R: Ring> DeviceQueue<R> {
             })
         }
         self.serving.take().unwrap_or_else(create)
+    }
+}
+
+/// A chain of the fast path, which is popped only if its request needs that.
+struct Peeked<'q, R> {
+    queue: &'q mut DeviceQueue<R>,
+    position: u16,
+    end: u16,
+    id: u16,
+    /// The queue's count of chains, once this one has been popped.
+    sequence: Option<u64>,
+}
+
+impl<R: Ring> Peeked<'_, R> {
+    #[inline(always)]
+    fn pop(&mut self) -> u64 {
+        *self.sequence.get_or_insert_with(|| {
+            let side = self.queue.split();
+            side.pass(self.position, self.end);
+            side.pop_peeked(self.id);
+            side.counters.chains
+        })
+    }
+}
+
+impl<R: Ring> Source for Peeked<'_, R> {
+    fn take_or_wait(&mut self, chain: &mut Chain) -> Option<Ticket> {
+        self.pop();
+        self.queue.take_or_wait(chain)
+    }
+
+    fn size(&self) -> usize {
+        self.queue.size()
     }
 }

@@ -99,6 +99,59 @@ impl<R: Ring> SplitDevice<R> {
         Ok(Some(Head::new(head, position, 1, chain.writable_bytes())))
     }
 
+    /// Returns the position after the last entry that is known to be available.
+    #[inline(always)]
+    pub(crate) fn known_end(&self) -> u16 {
+        self.positions.cached_avail_idx()
+    }
+
+    /// Returns whether chains that are completed at once can [pass](Self::pass) without a record.
+    #[inline(always)]
+    pub(crate) fn can_pass_chains(&self) -> bool {
+        self.positions.next_avail() == self.positions.next_used() && !self.features.in_order
+    }
+
+    /// Reloads `avail.idx`, when all chains before `next` have passed.
+    #[inline(always)]
+    pub(crate) fn reload_end(&self, next: u16) -> Result<u16, QueueError> {
+        let index = self.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)?;
+        match index.wrapping_sub(next) > self.size {
+            true => Err(QueueError::AvailIndexJump { index, next }),
+            false => Ok(index),
+        }
+    }
+
+    /// Reads the chain at `position`, and returns its head. No chain may be in flight.
+    #[inline(always)]
+    pub(crate) fn peek(&self, position: u16, chain: &mut Chain) -> Result<u16, QueueError> {
+        let slot = avail_slot(position & self.mask);
+        let head = self.ring.load_u16(Area::Driver, slot, Relaxed)?;
+        if head >= self.size {
+            return Err(QueueError::HeadOutOfRange { head });
+        }
+        self.walk(head, chain)
+            .map_err(|source| QueueError::Chain { head, source })?;
+        Ok(head)
+    }
+
+    /// Moves past the chains before `position`, whose used elements have been written. `end` is the
+    /// end of the available entries.
+    #[inline(always)]
+    pub(crate) fn pass(&mut self, position: u16, end: u16) {
+        self.counters.chains += u64::from(position.wrapping_sub(self.positions.next_avail()));
+        let published = self.positions.published();
+        self.positions =
+            (Positions::all(position).with_published(published)).with_cached_avail_idx(end);
+    }
+
+    /// Pops the chain that [`peek`](Self::peek) has read at the next position.
+    pub(crate) fn pop_peeked(&mut self, head: u16) {
+        self.in_flight[usize::from(head)] = true;
+        let next = self.positions.next_avail().wrapping_add(1);
+        self.positions = self.positions.with_next_avail(next);
+        self.counters.chains += 1;
+    }
+
     /// Reloads `avail.idx` and returns the number of available chains.
     #[inline(always)]
     fn reload_avail_idx(&self) -> Result<u16, QueueError> {
@@ -244,7 +297,7 @@ impl<R: Ring> SplitDevice<R> {
     }
 
     #[inline(always)]
-    fn write_element(&self, position: u16, id: u16, written: u32) -> Result<(), Fault> {
+    pub(crate) fn write_element(&self, position: u16, id: u16, written: u32) -> Result<(), Fault> {
         let slot = position & self.mask;
         let element = [u32::from(id), written];
         self.ring
