@@ -10,8 +10,8 @@ use durable_files::FileLock;
 use raft_node::Security;
 use raft_node::tls::Tls;
 use raft_node::{
-    Client, Config, Context, DataDir, Inbox, Node, NodeError, SnapshotReader, SnapshotWriter,
-    StateMachine, Tcp, Transport, VALUE_MAX,
+    Client, Config, Context, DataDir, Error, Inbox, Node, NodeError, SnapshotReader,
+    SnapshotWriter, StateMachine, Tcp, Transport, VALUE_MAX,
 };
 use tempfile::TempDir;
 use test_support::{SECOND_ADDRESS, assert_private, run_with_second_address};
@@ -197,6 +197,10 @@ fn second_address_needs_credentials_and_state_is_private() {
             let client = client.with_retry_timeout(Duration::ZERO);
             assert_error(client.propose(1, &String::new()).await, cause);
         }
+        // Nothing listens there, so only a check before the connection gives this error.
+        let closed = Client::<Counter>::new("test", [format!("{SECOND_ADDRESS}:7001")], None);
+        let refusal = closed.propose(1, &String::new()).await;
+        assert!(matches!(refusal, Err(Error::Refused(_))), "{refusal:?}");
         let client = Client::<Counter>::new("test", [&address], ours);
         assert_eq!(client.propose(1, &String::new()).await, Ok(1));
 

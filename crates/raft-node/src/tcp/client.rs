@@ -406,6 +406,9 @@ impl Inner {
             let Connection { mut reader, writer } =
                 match Connection::open(&address, &security, &cluster, Role::Client).await {
                     Ok(connection) => connection,
+                    Err(error) if needs_credentials(&security, &error) => {
+                        return requests.fail(&Error::Refused(error.to_string()));
+                    }
                     Err(error) => return requests.fail(&Error::Unavailable(error.to_string())),
                 };
             reader.must_progress = true;
@@ -425,6 +428,11 @@ impl Inner {
             is_checked: Arc::default(),
         }
     }
+}
+
+/// Another attempt would be refused in the same way.
+fn needs_credentials(security: &Security, error: &io::Error) -> bool {
+    matches!(security, Security::Loopback) && error.kind() == io::ErrorKind::PermissionDenied
 }
 
 /// Combines the latest error of each node into one, so that a node that is down or lacks the group

@@ -1,12 +1,14 @@
 //! Serves the connections of peers and clients.
 
-use std::io;
+use std::fmt;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tcp_mesh::Security;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::sleep;
 
@@ -25,6 +27,28 @@ pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Logs at most one warning in each interval, so that others cannot fill the log.
+#[derive(Default)]
+struct Warnings(Mutex<Option<Instant>>);
+
+impl Warnings {
+    fn warn(&self, text: fmt::Arguments<'_>) {
+        let mut warned_at = self.0.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            log::warn!("{text}");
+        }
+    }
+}
+
+/// A health check, or a node that stops, only closes its connection.
+fn is_stranger(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::InvalidData | ErrorKind::PermissionDenied
+    )
+}
+
 pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inbox) {
     // Limit connections to half of the file descriptors, because the log needs some too. Clients
     // get half of the connections, so that they cannot lock out peers.
@@ -34,15 +58,13 @@ pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inb
     let limit = descriptors.unwrap_or(usize::MAX).min(1 << 16) / 2;
     let [connections, clients] = [limit, limit / 2].map(|limit| Arc::new(Semaphore::new(limit)));
     let mut tasks = tokio::task::JoinSet::new();
-    let mut warned_at: Option<Instant> = None;
+    let failures = Warnings::default();
+    let rejections = Arc::new(Warnings::default());
     while let Ok(permit) = connections.clone().acquire_owned().await {
         let (socket, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-                    warned_at = Some(Instant::now());
-                    log::warn!("cannot accept connections: {error}");
-                }
+                failures.warn(format_args!("cannot accept connections: {error}"));
                 sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -50,10 +72,19 @@ pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inb
         let security = security.clone();
         let inbox = inbox.clone();
         let clients = clients.clone();
+        let rejections = rejections.clone();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
-            if let Err(error) = serve(socket, &security, &inbox, &clients).await {
-                log::debug!("the connection from {from} has ended: {error}");
+            match Connection::accept(socket, &security, &inbox.cluster).await {
+                Ok((connection, role)) => {
+                    if let Err(error) = serve(connection, role, &inbox, &clients).await {
+                        log::debug!("the connection from {from} has ended: {error}");
+                    }
+                }
+                Err(error) if is_stranger(&error) => {
+                    rejections.warn(format_args!("rejected a connection from {from}: {error}"));
+                }
+                Err(error) => log::debug!("the handshake with {from} has failed: {error}"),
             }
             drop(permit);
         });
@@ -61,12 +92,11 @@ pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inb
 }
 
 async fn serve(
-    socket: TcpStream,
-    security: &Security,
+    mut connection: Connection,
+    role: Result<Role, String>,
     inbox: &Inbox,
     clients: &Semaphore,
 ) -> io::Result<()> {
-    let (mut connection, role) = Connection::accept(socket, security, &inbox.cluster).await?;
     let client = role.and_then(|role| match role {
         Role::Peer => Ok(None),
         Role::Client => clients

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tcp_mesh::Security;
 use tcp_mesh::tls::{explain_error, server_name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -43,8 +43,9 @@ impl Connection {
         role: Role,
     ) -> io::Result<Self> {
         let open = async {
-            let socket = configure(TcpStream::connect(address).await?)?;
-            security.check(socket.peer_addr()?)?;
+            let resolved = Vec::from_iter(lookup_host(address).await?);
+            let permitted = security.resolve(&resolved[..])?;
+            let socket = configure(TcpStream::connect(&permitted[..]).await?)?;
             let mut connection = match security.tls() {
                 Some(tls) => Self::new(
                     TlsConnector::from(tls.client_config())

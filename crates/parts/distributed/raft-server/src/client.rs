@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read};
 use std::marker::PhantomData;
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -350,10 +350,12 @@ impl<P: Program> Client<P> {
         }
         if self.stream.is_none() {
             let name = &self.addresses[self.target];
-            let stream = connect(name, Instant::now() + timeout)?;
-            if let Err(error) = self.security.check(stream.peer_addr()?) {
-                return Ok(Reply::Refused(error.to_string()));
-            }
+            let until = Instant::now() + timeout;
+            let resolved = Vec::from_iter(resolve_with_timeout(name, timeout)?);
+            let stream = match self.security.resolve(&resolved[..]) {
+                Ok(permitted) => connect(&permitted, until)?,
+                Err(error) => return Ok(Reply::Refused(error.to_string())),
+            };
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(timeout))?;
             let stream = Transport::new(stream, name, self.security.tls())?;
@@ -436,13 +438,13 @@ impl<P: Program> Client<P> {
     }
 }
 
-/// Resolves `name` and connects to the first address that accepts.
-fn connect(name: &str, until: Instant) -> io::Result<TcpStream> {
+/// Connects to the first address that accepts.
+fn connect(addresses: &[SocketAddr], until: Instant) -> io::Result<TcpStream> {
     let remaining = || until.saturating_duration_since(Instant::now());
     let mut last_error = io::Error::from(ErrorKind::TimedOut);
-    for address in resolve_with_timeout(name, remaining())? {
+    for address in addresses {
         let remaining = remaining().max(Duration::from_millis(1));
-        match TcpStream::connect_timeout(&address, remaining) {
+        match TcpStream::connect_timeout(address, remaining) {
             Ok(stream) => return Ok(stream),
             Err(error) => last_error = error,
         }

@@ -214,7 +214,9 @@ fn check_private(key: &Path) -> io::Result<()> {
     let others_may_enter = key.with_file_name(".").metadata()?.mode() & 0o001 != 0;
     let others_may_read = key.metadata()?.mode() & 0o004 != 0;
     if others_may_enter && others_may_read {
-        return Err(io::Error::other("all users can read it: use chmod o-r"));
+        return Err(io::Error::other(
+            "all users can read it: use chmod o-r, or `defaultMode: 0440` for a Kubernetes secret",
+        ));
     }
     Ok(())
 }
