@@ -28,8 +28,8 @@ pub use memory_map::maps_same_bytes;
 /// How the next device can tell which chains the driver has not got back.
 #[derive(Debug)]
 pub enum Tracking {
-    /// The chains in flight are recorded in this part of the protocol's inflight region. They return
-    /// in any order, and a queue of either format resumes after a crash at any moment.
+    /// The chains in flight are recorded in this part of the protocol's inflight region. They
+    /// return in any order, and a queue of either format resumes after a crash at any moment.
     Inflight(Box<dyn InflightMemory>),
     /// Chains return in the order of the available ring, so a slow one delays later ones. A split
     /// queue then resumes at its used index. A packed queue has none, and is refused after a crash.

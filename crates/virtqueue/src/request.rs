@@ -117,7 +117,8 @@ impl<'r, M: GuestMemory + ?Sized> Request<'r, M> {
         Handled(Outcome::Postponed)
     }
 
-    /// Leaves the request unused at the front of its queue.
+    /// Leaves the request unused at the front of its queue, as when the host's socket is full. It
+    /// is offered again with the next event or [retry](crate::Runner::schedule_retry).
     pub fn put_back(self) -> Handled {
         Handled(Outcome::PutBack)
     }

@@ -13,8 +13,13 @@ use crate::kept::Returns;
 use crate::serve::Turn;
 use crate::{Chain, Device, DeviceQueue, Identity, Notify, QueueError, Ring, VirtioDevice};
 
-/// The ring features that cost no device anything. `IN_ORDER` would let a slow request delay others.
+/// The ring features that cost no device anything. `IN_ORDER` would let a slow request delay
+/// others.
 const RING_FEATURES: u64 = INDIRECT_DESC | EVENT_IDX | RING_PACKED;
+
+/// The first and the longest wait for a [retry](Runner::schedule_retry), in nanoseconds.
+const RETRY_DELAY_MIN: u64 = 1_000_000;
+const RETRY_DELAY_MAX: u64 = 1_000_000_000;
 
 /// Runs the device `D` with its backend `B` for a transport, to which it is the [`VirtioDevice`].
 ///
@@ -27,6 +32,14 @@ pub struct Runner<D, B = ()> {
     /// The device's backend.
     pub backend: B,
     lanes: Vec<Lane>,
+    retry: Option<Retry>,
+}
+
+/// The next round that the queues get without any event.
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    at: u64,
+    delay: u64,
 }
 
 /// What the runner knows of one queue.
@@ -63,6 +76,7 @@ impl<D: Device<B>, B> Runner<D, B> {
             device,
             backend,
             lanes: (0..identity.queues).map(lane).collect(),
+            retry: None,
         }
     }
 
@@ -103,7 +117,8 @@ impl<D: Device<B>, B> Runner<D, B> {
         served
     }
 
-    /// Returns a [bitmask](Identity::queue_bit) of the queues that need a round even without a kick.
+    /// Returns a [bitmask](Identity::queue_bit) of the queues that need a round even without a
+    /// kick.
     pub fn wants(&self) -> u64 {
         let wanted = self.mask(|index, lane| {
             let is_ready = || self.device.is_ready(index, &self.backend);
@@ -114,6 +129,26 @@ impl<D: Device<B>, B> Runner<D, B> {
             lane.is_left_behind.get() && is_ready() || lane.has_kept && lane.returns.has_returned()
         });
         wanted | self.device.wants(&self.backend)
+    }
+
+    /// Returns the time, in nanoseconds, at which the queues need a round even without an event.
+    /// That is the [device's deadline](Device::next_deadline), or the next retry.
+    pub fn next_deadline(&self) -> Option<u64> {
+        let retry = self.retry.map(|retry| retry.at);
+        retry.into_iter().chain(self.device.next_deadline()).min()
+    }
+
+    /// Plans a further round while requests wait for the device, which may become ready without
+    /// telling anyone. The wait doubles from 1 ms to 1 s for as long as no request is served.
+    pub fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        let delay = match self.retry.filter(|_| !has_progressed) {
+            Some(retry) if now < retry.at => return,
+            Some(retry) => (2 * retry.delay).min(RETRY_DELAY_MAX),
+            None => RETRY_DELAY_MIN,
+        };
+        let has_waiting = self.lanes.iter().any(|lane| lane.is_left_behind.get());
+        let at = now.saturating_add(delay);
+        self.retry = has_waiting.then_some(Retry { at, delay });
     }
 
     /// Returns whether the device has kept requests that the driver has not got back.

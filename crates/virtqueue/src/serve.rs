@@ -175,7 +175,8 @@ impl<R: Ring> DeviceQueue<R> {
         self.error().map_or(Ok(notify), Err)
     }
 
-    /// Goes on from `stage`: hands out requests, publishes them, and leaves kicks so that no request can be missed.
+    /// Goes on from `stage`: hands out requests, publishes them, and leaves kicks so that no
+    /// request can be missed.
     #[inline(always)]
     fn offer<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
         &mut self,

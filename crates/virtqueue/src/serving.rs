@@ -17,8 +17,12 @@ pub trait Queues {
     /// Returns the result of [`Runner::wants`](crate::Runner::wants).
     fn wants(&self) -> u64;
 
-    /// Returns the result of [`Device::next_deadline`](crate::Device::next_deadline).
+    /// Returns the result of [`Runner::next_deadline`](crate::Runner::next_deadline).
     fn next_deadline(&self) -> Option<u64>;
+
+    /// Calls [`Runner::schedule_retry`](crate::Runner::schedule_retry). A transport without a timer
+    /// keeps the default, and depends on the device's wake-ups.
+    fn schedule_retry(&mut self, _now: u64, _has_progressed: bool) {}
 
     /// Serves queue `index` within [`observe`], and reports the result to the driver. Returns
     /// whether the queue made progress, which is `false` for a queue that is not running.
@@ -50,6 +54,7 @@ pub fn serve_queues(queues: &mut (impl Queues + ?Sized), kicked: u64, now: u64) 
         has_progressed |= wanted != due;
         due = wanted;
     }
+    queues.schedule_retry(now, has_progressed);
     if due != 0 && has_progressed {
         Pending::More
     } else {
@@ -74,8 +79,8 @@ pub fn observe<R: Ring>(
 /// Does one step of a drain, and returns whether the device has stopped accessing memory. If not,
 /// the transport calls this again after the device's next wake-up.
 ///
-/// `drain` calls [`Runner::drain`](crate::Runner::drain) for the queues in question, and `resetting`
-/// returns their bits of [`resetting_queues`](crate::VirtioDevice::resetting_queues).
+/// `drain` calls [`Runner::drain`](crate::Runner::drain) for the queues in question, and
+/// `resetting` returns their bits of [`resetting_queues`](crate::VirtioDevice::resetting_queues).
 pub fn try_drain<T>(
     transport: &mut T,
     mut drain: impl FnMut(&mut T),

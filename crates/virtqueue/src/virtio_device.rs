@@ -112,7 +112,8 @@ pub trait Device<B: ?Sized = ()>: VirtioDevice {
     /// is when it has something to deliver.
     ///
     /// The library asks again after each request on any queue, and after each kick, deadline and
-    /// [wake-up](Self::set_waker).
+    /// [wake-up](Self::set_waker). A device that becomes ready without any of these waits for a
+    /// [retry](crate::Runner::schedule_retry).
     fn is_ready(&self, queue: u16, backend: &B) -> bool;
 
     /// Handles one request. Only the methods that dispose of the request return a [`Handled`], so

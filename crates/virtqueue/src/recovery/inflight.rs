@@ -22,7 +22,8 @@ use crate::split::{AVAIL_IDX, avail_slot};
 use crate::split_device::SplitDevice;
 use crate::{DeviceQueue, Layout, QueueError, Ring};
 
-/// One queue's part of the inflight region, which outlives the device's process. It starts as zeros.
+/// One queue's part of the inflight region, which outlives the device's process. It starts as
+/// zeros.
 pub trait InflightMemory: Debug + Send + Sync {
     /// Returns the length in bytes.
     fn length(&self) -> usize;

@@ -17,7 +17,8 @@ impl<R: Ring> DeviceQueue<R> {
         can_pass && self.journal.is_none() && !self.is_polled && self.error().is_none()
     }
 
-    /// Does the first attempt of [`offer`](Self::offer), for a split queue without chains in flight.
+    /// Does the first attempt of [`offer`](Self::offer), for a split queue without chains in
+    /// flight.
     #[inline(always)]
     pub(super) fn run_fast_path<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(
         &mut self,

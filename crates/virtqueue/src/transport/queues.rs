@@ -86,8 +86,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
 
     /// Runs the rounds that are due, and records the interrupts. `now` is in nanoseconds.
     ///
-    /// Call this after each write of the driver, after each [wake-up](Runner::set_waker), and at the
-    /// device's [deadline](Device::next_deadline). After [`Pending::More`], call it again soon.
+    /// Call this after each write of the driver, after each [wake-up](Runner::set_waker), and at
+    /// the runner's [deadline](Runner::next_deadline). After [`Pending::More`], call it again soon.
     pub fn serve<D: Device<B>, B, M: GuestMemory + ?Sized>(
         &mut self,
         runner: &mut Runner<D, B>,
@@ -234,7 +234,11 @@ where
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.runner.device.next_deadline()
+        self.runner.next_deadline()
+    }
+
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        self.runner.schedule_retry(now, has_progressed);
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {

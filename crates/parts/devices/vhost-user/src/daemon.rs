@@ -51,7 +51,8 @@ impl<D: Device<B>, B> Daemon<D, B> {
 
 impl<D: Device<B>, B> Daemon<D, B, DirtyLog> {
     /// Like [`with_memory`](Daemon::with_memory), and lets the front end migrate the VM. The
-    /// destination's daemon gets the features and the rings, so the device must need no other state.
+    /// destination's daemon gets the features and the rings, so the device must need no other
+    /// state.
     ///
     /// # Errors
     ///
@@ -83,7 +84,8 @@ impl<D: Device<B>, B, L: NewBitmap> Daemon<D, B, L> {
     }
 
     /// Gives each queue a round when `source` is readable, so that the device can
-    /// [fetch its input](Device::begin_round). Input that the device leaves unread costs no CPU time.
+    /// [fetch its input](Device::begin_round), which must not block. Input that the device leaves
+    /// unread does not keep the daemon busy.
     ///
     /// # Errors
     ///
@@ -137,8 +139,8 @@ impl<D: Device<B>, B, L: NewBitmap> Daemon<D, B, L> {
         }
     }
 
-    /// Calls `access` with the device and its backend. If that makes the device ready, the next step
-    /// serves it.
+    /// Calls `access` with the device and its backend. If that makes the device ready, the next
+    /// step serves it.
     pub fn with<T>(&mut self, access: impl FnOnce(&mut D, &mut B) -> T) -> T {
         let session = &mut *self.session();
         let result = access(&mut session.runner.device, &mut session.runner.backend);

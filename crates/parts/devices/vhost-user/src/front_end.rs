@@ -160,7 +160,8 @@ impl FrontEnd {
 }
 
 impl DriverRing {
-    /// Publishes the added chains, and kicks the device if it asks for that. Returns whether it did.
+    /// Publishes the added chains, and kicks the device if it asks for that. Returns whether it
+    /// did.
     ///
     /// # Errors
     ///

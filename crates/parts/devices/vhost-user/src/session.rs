@@ -22,6 +22,8 @@ pub(crate) const LOG_ALL: u64 = VhostUserVirtioFeatures::LOG_ALL.bits();
 pub(crate) const NETWORK: u16 = 1;
 /// How often polled rings are served between two looks at the socket.
 const POLLS: usize = 256;
+/// How many rounds a source gets in which no request is served. The device may discard its input.
+const FRUITLESS_ROUNDS_MAX: u32 = 64;
 /// After a pause, a front end starts the next ring within this time.
 const RESTART_TIME: Duration = Duration::from_secs(2);
 /// A longer wait for the device's requests is logged.
@@ -54,6 +56,8 @@ pub(crate) struct Session<D, B, L: NewBitmap> {
     /// Whether all rings have stopped, and it is not known yet whether that was a pause.
     may_be_reset: bool,
     has_progressed: bool,
+    /// The rounds for input since the last request or deadline.
+    fruitless_rounds: u32,
     epoch: Instant,
     last_start: Instant,
 }
@@ -81,6 +85,7 @@ impl<D: Device<B>, B, L: NewBitmap> Session<D, B, L> {
             negotiated: None,
             may_be_reset: false,
             has_progressed: false,
+            fruitless_rounds: 0,
             epoch: Instant::now(),
             last_start: Instant::now(),
         }
@@ -113,17 +118,19 @@ impl<D: Device<B>, B, L: NewBitmap> Session<D, B, L> {
         let now = self.now();
         let polled = self.mask(|ring| ring.is_polled && ring.is_running());
         let mut due = mem::take(&mut self.due);
+        let is_at_deadline = self.runner.next_deadline().is_some_and(|at| at <= now);
         self.has_progressed = false;
         for _ in 0..if polled == 0 { 1 } else { POLLS } {
             if serve_queues(self, mem::take(&mut due) | polled, now) == Pending::More {
                 self.due |= self.runner.wants();
             }
         }
+        self.fruitless_rounds = match self.has_progressed || is_at_deadline {
+            true => 0,
+            false => self.fruitless_rounds.saturating_add(has_input.into()),
+        };
         // Input that the device cannot take yet must not keep the daemon awake.
-        if has_input || self.has_progressed {
-            self.events.mute_sources(!self.has_progressed)?;
-        }
-        Ok(())
+        (self.events).mute_sources(self.fruitless_rounds >= FRUITLESS_ROUNDS_MAX)
     }
 
     /// Returns whether the device gets requests, or will get them in a drain.
@@ -257,7 +264,8 @@ impl<D: Device<B>, B, L: NewBitmap> Session<D, B, L> {
         self.may_be_reset = !has_resumed && others.any(|other| !other.is_unused);
     }
 
-    /// The front end has not started the rings that could tell, so they belong to an earlier driver.
+    /// The front end has not started the rings that could tell, so they belong to an earlier
+    /// driver.
     fn give_up_on_pause(&mut self) {
         let features = self.negotiated;
         self.reset_runner();
@@ -299,7 +307,10 @@ impl<D: Device<B>, B, L: NewBitmap> Session<D, B, L> {
             }
             if start.elapsed() >= next_warning {
                 let seconds = next_warning.as_secs();
-                log::warn!("the device has not returned its requests for {seconds} s");
+                log::warn!(
+                    "the device has not returned its requests for {seconds} s: it must end those \
+                     that wait for input or for a peer in Device::stop_queue"
+                );
                 next_warning *= 2;
             }
         }
@@ -359,7 +370,7 @@ impl<D: Device<B>, B, L: NewBitmap> Session<D, B, L> {
     }
 
     fn time_to_deadline(&self) -> Option<Duration> {
-        let deadline = self.runner.device.next_deadline()?;
+        let deadline = self.runner.next_deadline()?;
         Some(Duration::from_nanos(deadline.saturating_sub(self.now())))
     }
 }
@@ -374,7 +385,13 @@ impl<D: Device<B>, B, L: NewBitmap> Queues for Session<D, B, L> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.runner.device.next_deadline()
+        self.runner.next_deadline()
+    }
+
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        if !self.is_polled {
+            self.runner.schedule_retry(now, has_progressed);
+        }
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {

@@ -61,7 +61,8 @@ impl Transmitter {
         round.timing.leaves_kicks = self.taken.is_none();
     }
 
-    /// Delays the round's interrupt, so that a polling driver has time to reclaim its buffers first.
+    /// Delays the round's interrupt, so that a polling driver has time to reclaim its buffers
+    /// first.
     pub(crate) fn delay_interrupt(&mut self, round: &mut Round) {
         round.timing.delays_interrupt = true;
         if self

@@ -44,8 +44,8 @@ impl VirtioNet {
         pair.is_some_and(|pair| pair.transmit_pending)
     }
 
-    /// Sends the packets of the first pair and returns their buffers, then enables kicks. Returns whether to
-    /// interrupt the driver.
+    /// Sends the packets of the first pair and returns their buffers, then enables kicks. Returns
+    /// whether to interrupt the driver.
     ///
     /// # Errors
     ///

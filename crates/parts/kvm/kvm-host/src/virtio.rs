@@ -139,8 +139,9 @@ impl<T: Registers, D: Device<B>, B> Hosted<T, D, B> {
         if serve_queues(&mut borrowed, u64::MAX, now) == Pending::More {
             self.event.wake_by_ref();
         }
-        let device = &mut borrowed.runner_mut().device;
-        let (has_changed, deadline) = (device.take_configuration_change(), device.next_deadline());
+        let runner = borrowed.runner_mut();
+        let has_changed = runner.device.take_configuration_change();
+        let deadline = runner.next_deadline();
         // The driver must read the new configuration after the interrupt, and not the copy.
         drop(borrowed);
         if has_changed {
@@ -311,7 +312,11 @@ impl<T: Registers, D: Device<B>, B> Queues for Borrowed<'_, T, D, B> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.runner().device.next_deadline()
+        self.runner().next_deadline()
+    }
+
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        self.runner_mut().schedule_retry(now, has_progressed);
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {

@@ -34,8 +34,8 @@ pub trait VirtioFunction: virtqueue::Device + 'static {
     /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
-    /// The polling interval for [`wants`](virtqueue::Device::wants) in nanoseconds, for devices with
-    /// asynchronous host input. `None` disables polling.
+    /// The polling interval for [`wants`](virtqueue::Device::wants) in nanoseconds, for devices
+    /// with asynchronous host input. `None` disables polling.
     fn look_every(&self) -> Option<u64> {
         None
     }
