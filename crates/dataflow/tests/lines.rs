@@ -9,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use crate::outputs::read_until;
 use dataflow::lines::Rotation;
 use dataflow::{Lines, Poll, Source, TaskError};
+use seeded_rng::splitmix64;
 use tempfile::TempDir;
 use test_support::{compress, require};
 
@@ -315,16 +316,16 @@ fn compressed_rotations_are_read_in_order() {
 #[test]
 fn unsupported_compression_error_names_file() {
     let (log, readers) = rotated_twice(["app.log.2", "app.log.1.bz2"], None);
-    let mut readers = readers.map(|mut lines| {
+    let mut restarted = reopen(&readers[1], &log.path);
+    for mut lines in readers {
         let error = read(&mut lines).expect_err("it is packed");
         assert!(
             cause_text(&error).contains("app.log.1.bz2: it is compressed"),
             "{error:?}"
         );
-        lines
-    });
+    }
     fs::rename(log.rotated_path(".1.bz2"), log.rotated_path(".1")).unwrap();
-    assert_eq!(read(&mut readers[1]).unwrap(), ["a2", "b1", "c1"]);
+    assert_eq!(read(&mut restarted).unwrap(), ["a2", "b1", "c1"]);
 }
 
 #[test]
@@ -362,6 +363,201 @@ fn file_rotated_before_its_first_line_was_read_is_not_skipped() {
     log.append("c1\n");
     assert_eq!(read(&mut reopen(&lines, &log.path)).unwrap(), ["b1", "c1"]);
     assert_eq!(read(&mut lines).unwrap(), ["b1", "c1"]);
+}
+
+/// Renames each numbered file to the next number, and keeps at most `kept - 1` of them.
+fn make_room(log: &Log, kept: usize) {
+    for number in (1..=kept).rev() {
+        let old = log.rotated_path(&format!(".{number}"));
+        if old.exists() && number == kept {
+            fs::remove_file(old).unwrap();
+        } else if old.exists() {
+            fs::rename(old, log.rotated_path(&format!(".{}", number + 1))).unwrap();
+        }
+    }
+}
+
+/// Most files stay empty or get only the header, and the job sleeps through several rotations.
+#[test]
+fn quiet_log_loses_and_repeats_no_line() {
+    const KEPT: usize = 5;
+    for seed in 0..300 {
+        let mut state = seed;
+        let mut below =
+            |bound: usize| usize::try_from(splitmix64(&mut state) >> 32).unwrap() % bound;
+        let rotate = [Log::rename, Log::copy_and_truncate][below(2)];
+        let header = ["", "time,amount\n"][below(2)];
+        let log = Log::new(b"");
+        for _ in 0..below(3) {
+            log.append(&format!("{header}before the start {}\n", below(1 << 30)));
+            make_room(&log, KEPT);
+            rotate(&log, ".1");
+        }
+        log.append(header);
+        let mut lines = Lines::follow(&log.path);
+        let mut emitted = read(&mut lines).unwrap();
+        let mut written = Vec::new();
+        for _ in 0..12 {
+            for _ in 0..below(KEPT) {
+                if below(4) == 0 {
+                    written.push(format!("line {}", written.len()));
+                    log.append(&format!("{}\n", written.last().unwrap()));
+                }
+                make_room(&log, KEPT);
+                rotate(&log, ".1");
+                log.append(header);
+            }
+            lines = reopen(&lines, &log.path);
+            emitted.extend(read(&mut lines).unwrap());
+        }
+        emitted.retain(|line| line != header.trim_end());
+        assert_eq!(emitted, written, "seed {seed}");
+    }
+}
+
+#[test]
+fn late_lines_of_the_previous_file_are_read_once() {
+    let log = Log::new(b"a1\n");
+    let mut slow_writer = OpenOptions::new().append(true).open(&log.path).unwrap();
+    let mut lines = Lines::follow(&log.path);
+    assert_eq!(read(&mut lines).unwrap(), ["a1"]);
+    log.rename(".1");
+    log.append("b1\n");
+    assert_eq!(read(&mut lines).unwrap(), ["b1"]);
+    let mut stopped = reopen(&lines, &log.path);
+    slow_writer.write_all(b"a2\na3\na").unwrap();
+    assert_eq!(read(&mut lines).unwrap(), ["a2", "a3"]);
+    slow_writer.write_all(b"4\n").unwrap();
+    assert_eq!(read(&mut reopen(&lines, &log.path)).unwrap(), ["a4"]);
+    make_room(&log, 3);
+    log.rename(".1");
+    log.append("c1\n");
+    assert_eq!(read(&mut lines).unwrap(), ["a4", "c1"]);
+    assert_eq!(read(&mut stopped).unwrap(), ["a2", "a3", "a4", "c1"]);
+}
+
+#[test]
+fn lines_between_copy_and_truncation_do_not_stop_the_job() {
+    let log = Log::new(b"");
+    let mut lines = Lines::follow(&log.path);
+    for round in 0..4 {
+        let [copied, uncopied] = ["copied", "uncopied"].map(|text| format!("{round} {text}"));
+        log.append(&format!("{copied}\n"));
+        assert_eq!(read(&mut lines).unwrap(), [copied]);
+        make_room(&log, 3);
+        fs::copy(&log.path, log.rotated_path(".1")).unwrap();
+        log.append(&format!("{uncopied}\n"));
+        assert_eq!(read(&mut lines).unwrap(), [uncopied]);
+        File::create(&log.path).unwrap();
+        if round % 2 == 0 {
+            lines = reopen(&lines, &log.path);
+        }
+    }
+}
+
+#[test]
+fn copy_of_a_log_that_is_not_truncated_yet_repeats_no_line() {
+    let log = Log::new(b"");
+    let mut running = Lines::follow(&log.path);
+    assert_eq!(read(&mut running).unwrap(), [""; 0]);
+    let stopped = reopen(&running, &log.path);
+    log.append("a1\na2\n");
+    let copy = log.rotated_path(".1");
+    let created = |path: &Path| path.metadata().unwrap().created().ok();
+    fs::copy(&log.path, &copy).unwrap();
+    // A real log is older than one tick of the file system's clock.
+    while created(&copy).is_some() && created(&copy) == created(&log.path) {
+        fs::remove_file(&copy).unwrap();
+        fs::copy(&log.path, &copy).unwrap();
+    }
+    let mut readers = [running, stopped];
+    for lines in &mut readers {
+        assert_eq!(read(lines).unwrap(), ["a1", "a2"]);
+        assert_eq!(read(&mut reopen(lines, &log.path)).unwrap(), [""; 0]);
+    }
+    File::create(&log.path).unwrap();
+    log.append("b1\n");
+    for lines in &mut readers {
+        assert_eq!(read(lines).unwrap(), ["b1"]);
+    }
+}
+
+#[test]
+fn quiet_log_outlasts_its_rotated_files() {
+    for rotate in [Log::rename, Log::copy_and_truncate] {
+        let log = Log::new(b"a1\n");
+        let mut lines = Lines::follow(&log.path);
+        let mut emitted = read(&mut lines).unwrap();
+        for text in ["", "", "", "b1\n", "", "c1\n"] {
+            log.append(text);
+            make_room(&log, 1);
+            rotate(&log, ".1");
+            log.append("");
+            emitted.extend(read(&mut lines).unwrap());
+        }
+        assert_eq!(emitted, ["a1", "b1", "c1"]);
+    }
+}
+
+#[test]
+fn rotated_files_are_read_while_the_log_is_absent() {
+    let log = Log::new(b"a1\n");
+    let mut lines = Lines::follow(&log.path);
+    assert_eq!(read(&mut lines).unwrap(), ["a1"]);
+    log.rename(".2");
+    log.append("b1\n");
+    log.rename(".1");
+    assert_eq!(read(&mut reopen(&lines, &log.path)).unwrap(), ["b1"]);
+    assert_eq!(read(&mut lines).unwrap(), ["b1"]);
+}
+
+#[test]
+fn file_that_was_empty_at_its_rotation_is_read_once() {
+    let log = Log::new(b"");
+    let mut slow_writer = OpenOptions::new().append(true).open(&log.path).unwrap();
+    let mut lines = Lines::follow(&log.path);
+    assert_eq!(read(&mut lines).unwrap(), [""; 0]);
+    log.rename(".1");
+    log.append("");
+    assert_eq!(read(&mut lines).unwrap(), [""; 0]);
+    for line in ["a1", "a2"] {
+        let stopped = reopen(&lines, &log.path);
+        writeln!(slow_writer, "{line}").unwrap();
+        assert_eq!(read(&mut { stopped }).unwrap(), [line]);
+        assert_eq!(read(&mut lines).unwrap(), [line]);
+    }
+}
+
+#[test]
+fn accepted_loss_continues_with_the_oldest_unread_file() {
+    let (log, [_, restarted]) = rotated_twice(["app.log.2", "app.log.1"], None);
+    fs::remove_file(log.rotated_path(".2")).unwrap();
+    let error = read(&mut reopen(&restarted, &log.path)).expect_err("a2 is lost");
+    assert!(
+        cause_text(&error).contains("skip_missing_files"),
+        "{error:?}"
+    );
+    assert_eq!(
+        read(&mut restarted.skip_missing_files()).unwrap(),
+        ["b1", "c1"]
+    );
+}
+
+#[test]
+fn rotated_files_may_be_in_another_directory() {
+    let log = Log::new(b"a1\n");
+    let rotation = Rotation::CountsDown("old/app.log.*".into());
+    let mut lines = Lines::follow(&log.path).rotated_as(rotation.clone());
+    assert_eq!(read(&mut lines).unwrap(), ["a1"]);
+    fs::create_dir(log.path.with_file_name("old")).unwrap();
+    for (name, text) in [("old/app.log.2", "b1\n"), ("old/app.log.1", "c1\n")] {
+        fs::rename(&log.path, log.path.with_file_name(name)).unwrap();
+        log.append(text);
+    }
+    let restarted = reopen(&lines, &log.path).rotated_as(rotation);
+    for mut lines in [lines, restarted] {
+        assert_eq!(read(&mut lines).unwrap(), ["b1", "c1"]);
+    }
 }
 
 #[test]

@@ -256,7 +256,10 @@ fn state_directory_is_bound_to_one_query() {
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("--restart-when-cut"), "{printed}");
     arguments.push("--restart-when-cut");
-    live(&arguments);
+    let restarted = cli::output_with_warnings(env!("CARGO_BIN_EXE_live"), &arguments);
+    let errors = String::from_utf8_lossy(&restarted.stderr);
+    assert!(restarted.status.success(), "{errors}");
+    assert!(errors.contains("lines may be skipped"), "{errors}");
 }
 
 #[test]

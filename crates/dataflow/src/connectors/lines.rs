@@ -1,10 +1,14 @@
 //! Sources that read lines from files, directories, rotated logs and pipes.
 
 mod checked;
+mod cursor;
 mod directory;
 mod log;
 mod piped;
+mod place;
+mod previous;
 mod rotated;
+mod search;
 
 use std::io;
 use std::path::Path;
@@ -55,12 +59,38 @@ impl Lines {
     /// This also works if the job is not running during the rotation, or if the log is copied and
     /// then truncated. The source recognizes the file that it last read by its contents.
     ///
-    /// Rotated files must stay in the same directory, and have logrotate's names: `app.log.1` is
-    /// the newest, and `app.log.2` the one before it. State any other names with
-    /// [`rotated_as`](Self::rotated_as). With the `unpack` feature, they may be compressed with
-    /// gzip, xz or zstd, and their checksums are verified before their first line is emitted.
+    /// Rotated files are expected in the same directory, with logrotate's names: `app.log.1` is the
+    /// newest, and `app.log.2` the one before it. State anything else, such as `dateext` or
+    /// `olddir`, with [`rotated_as`](Self::rotated_as). With the `unpack` feature, they may be
+    /// compressed with gzip, xz or zstd, and their checksums are verified before their first line
+    /// is emitted.
     ///
     /// Reading fails if lines are missing, or if it is unknown which file comes next.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use chandy_lamport::{KeyGroups, Protocol};
+    /// use dataflow::lines::Rotation;
+    /// use dataflow::{Lines, Local, MemoryOutput, Program};
+    ///
+    /// let directory = tempfile::tempdir()?;
+    /// let log = directory.path().join("app.log");
+    /// std::fs::write(&log, "started\n")?;
+    ///
+    /// let output = MemoryOutput::default();
+    /// let sink = output.clone();
+    /// let program = Program::new(KeyGroups::new(16).unwrap());
+    /// program
+    ///     // `Lines::follow` takes the same options, and runs until the job is stopped.
+    ///     .source("log", 1, 64, move |_| {
+    ///         Lines::available_now(&log).rotated_as(Rotation::CountsUp("app.log-*".into()))
+    ///     })
+    ///     .sink(move |_| sink.clone(), |line, bytes| bytes.extend(line.bytes()));
+    /// Local::new(Protocol::Aligned, 1).run(&program.job())?;
+    /// assert_eq!(output.bytes(), b"started");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn follow(path: &Path) -> Self {
         Self::with_read_limit(path, ReadLimit::Stopped)
@@ -126,8 +156,8 @@ impl Lines {
         self
     }
 
-    /// Restarts at the beginning of the current file, instead of failing, if no file contains the
-    /// previously read lines. Truncated lines are lost if they had not been read yet, or were read
+    /// Restarts at the beginning of the oldest unread file, instead of failing, if no file contains
+    /// the previously read lines. Truncated lines are lost if they had not been read yet, or were read
     /// only after the last snapshot.
     #[must_use]
     pub fn restart_on_truncation(mut self) -> Self {
@@ -162,8 +192,8 @@ impl ByteLines {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "it was read to byte {offset}, and does not have these lines any more. If it was rotated, \
-     state the names with Lines::rotated_as. Otherwise restore the file, or read its new contents \
-     with Lines::restart_on_truncation"
+     state the names with Lines::rotated_as. Otherwise restore the file, or accept the loss with \
+     Lines::skip_missing_files or Lines::restart_on_truncation"
 )]
 pub struct LogTruncated {
     offset: u64,

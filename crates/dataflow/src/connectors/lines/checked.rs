@@ -8,8 +8,16 @@ use std::path::{Path, PathBuf};
 use checked_unpack::{Compression, Unpacked};
 use parking_lot::Mutex;
 use plain_lines::HEAD_BYTES;
+use serde::{Deserialize, Serialize};
 
 use super::rotated::is_unsupported;
+
+/// An offset in a file, and the last bytes before it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) offset: u64,
+    pub(super) tail: Vec<u8>,
+}
 
 /// Reads a file, and stops if the bytes just before the read position change.
 #[derive(Debug)]
@@ -60,7 +68,10 @@ impl CheckedReader {
     ) -> io::Result<Option<Self>> {
         let opened = match Compression::of_name(path) {
             Some(compression) => Self::open_compressed(path, compression, position, tail),
-            None if is_unsupported(path) => Err(io::Error::other("it is compressed: unpack it")),
+            None if is_unsupported(path) => Err(io::Error::new(
+                ErrorKind::Unsupported,
+                "it is compressed in an unknown way: unpack it, and rotate with gzip, xz or zstd",
+            )),
             None => Self::open(path, position, tail),
         };
         opened.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
@@ -105,8 +116,11 @@ impl CheckedReader {
         self.changed
     }
 
-    pub(super) fn preceding_bytes(&self) -> &[u8] {
-        &self.before
+    pub(super) fn position(&self) -> Position {
+        Position {
+            offset: self.position,
+            tail: self.before.clone(),
+        }
     }
 
     /// Returns the present metadata of the file.
@@ -166,7 +180,7 @@ pub(super) fn fingerprint(bytes: &[u8]) -> &[u8] {
     &bytes[bytes.len().saturating_sub(FINGERPRINT_BYTES)..]
 }
 
-fn fingerprint_length(position: u64) -> usize {
+pub(super) fn fingerprint_length(position: u64) -> usize {
     FINGERPRINT_BYTES.min(usize::try_from(position).unwrap_or(FINGERPRINT_BYTES))
 }
 

@@ -17,7 +17,7 @@ use super::Lines;
 use crate::input::fingerprint::END_BYTES;
 use crate::{Fingerprint, SplitSource, TaskError, Time};
 
-/// A source that reads each file of a directory once, as [`Lines::of`] does.
+/// A source that reads each file of a directory once, as [`Lines::of`] does. It unpacks none.
 ///
 /// Names that begin with `.` or `_` are ignored, so write a file under such a name and rename it
 /// when it is complete. A subdirectory is an error, unless the [filter](Self::filter) rejects it.
@@ -136,8 +136,9 @@ impl DirectoryLines {
         self
     }
 
-    /// Reads a new file even if it has the contents of an earlier one, or begins like the longer one
-    /// that it replaces. Use this if deliveries can be equal. The lines of a copy are then repeated.
+    /// Reads a new file even if it has the contents of an earlier one, or begins like the longer
+    /// one that it replaces. Use this if deliveries can be equal. The lines of a copy are then
+    /// repeated.
     #[must_use]
     pub fn allow_repeats(mut self) -> Self {
         self.allows_repeats = true;

@@ -4,14 +4,15 @@ use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use checked_unpack::Compression;
 
 /// The names and the order of a log's rotated files, for
 /// [`Lines::rotated_as`](super::Lines::rotated_as).
 ///
-/// Each variant holds a file name with one `*`. The files are in the log's directory, and a
-/// compressed one also has an extension such as `.gz`.
+/// Each variant holds a path with one `*` in its file name. It is relative to the log's directory,
+/// as in `old/app.log.*`. A compressed file also has an extension such as `.gz`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rotation {
     /// `*` is a number, and the file with 1 is the newest, as in logrotate's `app.log.*`.
@@ -25,11 +26,16 @@ pub enum Rotation {
 }
 
 impl Rotation {
-    /// Returns a key that is larger for newer files, or `None` if the name is of no rotated file.
-    fn rank(&self, name: &str, metadata: &Metadata) -> Option<Vec<i128>> {
+    fn pattern(&self) -> &Path {
         let (Self::CountsDown(pattern)
         | Self::CountsUp(pattern)
         | Self::ByModificationTime(pattern)) = self;
+        Path::new(pattern)
+    }
+
+    /// Returns a key that is larger for newer files, or `None` if the name is of no rotated file.
+    fn rank(&self, name: &str, metadata: &Metadata) -> Option<Vec<i128>> {
+        let pattern = self.pattern().file_name()?.to_str()?;
         let (prefix, suffix) = pattern.split_once('*')?;
         let tag = name.strip_prefix(prefix)?.strip_suffix(suffix)?;
         match self {
@@ -66,7 +72,8 @@ impl RotatedFiles {
         let default = Rotation::CountsDown(format!("{name}.*"));
         let rotation = stated.unwrap_or(&default);
         let mut files = Vec::new();
-        for (path, metadata) in siblings(log)? {
+        let subdirectory = rotation.pattern().parent().unwrap_or_else(|| Path::new(""));
+        for (path, metadata) in siblings(log, subdirectory)? {
             let is_compressed = Compression::of_name(&path).is_some() || is_unsupported(&path);
             // While the original exists, its compressed copy may be incomplete.
             if is_compressed && path.with_extension("").exists() {
@@ -94,17 +101,21 @@ impl RotatedFiles {
         })
     }
 
-    /// Fails unless it is certain which files come before and after the one at `index`.
-    pub(super) fn check_order(&self, index: usize) -> io::Result<()> {
+    /// Fails unless it is certain which files come before and after the one at `index`. `previous`
+    /// is the file that was read before it.
+    pub(super) fn check_order(&self, index: usize, previous: Option<&Metadata>) -> io::Result<()> {
         let current = &self.files[index];
         for (other_index, other) in self.files.iter().enumerate() {
             let by_time = modified_at(&other.metadata).cmp(&modified_at(&current.metadata));
+            // A late writer may have modified the previous file last.
+            let is_previous = previous.is_some_and(|file| is_same_inode(file, &other.metadata));
+            let is_known = self.is_stated || is_previous && other_index < index;
             // Other programs give logrotate's names in the opposite order.
-            let is_doubtful = !self.is_stated && by_time == index.cmp(&other_index);
+            let is_doubtful = !is_known && by_time == index.cmp(&other_index);
             if other_index != index && (is_doubtful || other.rank == current.rank) {
                 return Err(io::Error::other(format!(
-                    "it is unknown whether {} is older or newer. State the order with \
-                     Lines::rotated_as, or move one of the files away",
+                    "the names and the modification times do not say whether {} is older or \
+                     newer. State the order with Lines::rotated_as, or move one of the files away",
                     other.path.display()
                 )));
             }
@@ -120,25 +131,49 @@ impl RotatedFiles {
     }
 }
 
+/// Returns a value that changes with each rotation, or `None` if there is none at present.
+pub(super) fn directory_time(log: &Path, stated: Option<&Rotation>) -> Option<SystemTime> {
+    /// A second change within a tick of the file system's clock may leave the time unchanged.
+    const TICK_MAX: Duration = Duration::from_millis(50);
+
+    let relative = stated.and_then(|rotation| rotation.pattern().parent());
+    let directory = log.with_file_name(relative.unwrap_or_else(|| Path::new("")));
+    let time = Path::new(".")
+        .join(directory)
+        .metadata()
+        .ok()?
+        .modified()
+        .ok()?;
+    let is_recent = time.elapsed().is_ok_and(|age| age < TICK_MAX);
+    (!is_recent).then_some(time)
+}
+
+/// Returns whether a rotated file was made by copying the log, or `None` if that is unknown.
+pub(super) fn is_copy(file: &Metadata, log: &Path) -> Option<bool> {
+    Some(file.created().ok()? > log.metadata().ok()?.created().ok()?)
+}
+
 /// Returns whether a file has the extension of a compression that cannot be read.
 pub(super) fn is_unsupported(path: &Path) -> bool {
     let extension = path.extension().and_then(|extension| extension.to_str());
     matches!(extension, Some("bz2" | "lz4" | "lzma" | "Z" | "zip"))
 }
 
-/// Lists the other regular files in the directory of `path`. Files that disappear during the scan
-/// are skipped.
-pub(super) fn siblings(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let directory = path
-        .parent()
-        .filter(|directory| !directory.as_os_str().is_empty());
+/// Lists the regular files but `log` in a directory that is relative to that of `log`. Files that
+/// disappear during the scan are skipped.
+pub(super) fn siblings(log: &Path, relative: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let directory = log.with_file_name(relative);
+    let entries = match fs::read_dir(Path::new(".").join(&directory)) {
+        // The first rotation may create the directory.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
     let mut all = Vec::new();
-    for entry in fs::read_dir(directory.unwrap_or_else(|| Path::new(".")))? {
+    for entry in entries {
         let entry = entry?;
+        let path = directory.join(entry.file_name());
         match entry.metadata() {
-            Ok(metadata) if metadata.is_file() && Some(&*entry.file_name()) != path.file_name() => {
-                all.push((entry.path(), metadata));
-            }
+            Ok(metadata) if metadata.is_file() && path != log => all.push((path, metadata)),
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
