@@ -203,7 +203,13 @@ impl Run {
                     }
                     Err(TryLockError::Poisoned(_)) => return Err(TaskError::Panicked),
                 };
-                progressed |= durable_task.step(self.now(), &self.links, storage, activity)?;
+                // A failed step may have consumed records, and a further one would store their
+                // loss. So the flag is set and checked while the task is locked.
+                if self.failed.load(Ordering::Acquire) {
+                    return Ok(Ended::Stopped);
+                }
+                let step = durable_task.step(self.now(), &self.links, storage, activity);
+                progressed |= step.inspect_err(|_| self.fail())?;
                 finished &= durable_task.is_finished();
             }
             if finished {
