@@ -3,12 +3,14 @@
 #![cfg(all(unix, feature = "cluster"))]
 
 use std::io::Write;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::process::id;
 use std::sync::Arc;
 
+use rdd::internal::cluster_protocol::{Credentials, open};
 use rdd::operators::Order;
 use rdd::{Cluster, ClusterOptions, Context, Directory, StorageLevel};
+use tcp_mesh::Security;
 
 use crate::operators::context;
 
@@ -19,13 +21,18 @@ fn address_needs_a_port_and_a_gateway() {
         .to_string();
     assert!(error.contains("invalid address"), "{error}");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = format!("ballista://{}", listener.local_addr().unwrap());
+    let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    test_support::openssl_credentials(directory.path(), "DNS:rdd-ballista");
+    let tls = Credentials::load(directory.path().into()).unwrap().tls;
+    let port = Security::Tls(tls.clone()).adopt(listener).unwrap();
     let server = std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
+        let mut stream = port.accept().unwrap();
         stream.write_all(b"rdd-gw/0").unwrap();
+        stream.flush().unwrap();
         stream
     });
-    let error = Context::connect(&address).unwrap_err().to_string();
+    let error = open(socket, &tls).unwrap_err().to_string();
     assert!(error.contains("another server or version"), "{error}");
     server.join().unwrap();
 }
