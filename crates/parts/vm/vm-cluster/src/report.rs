@@ -162,7 +162,7 @@ mod tests {
         let schedule = Schedule::parse("cut n1 @1+2").unwrap();
         let page = html_report(&run, &schedule, 2, "cluster 'a<b'");
         assert!(!page.contains("<script") && page.contains("&lt;script"));
-        assert!(page.contains("'a&lt;b'") && page.contains("read &lt;x>: &quot;1&quot;"));
+        assert!(page.contains("'a&lt;b'") && page.contains("read &lt;x&gt;: &quot;1&quot;"));
         assert_eq!(page.matches("class=bad").count(), 1);
         assert_eq!(page.matches("class=asked").count(), 1);
         assert!(
