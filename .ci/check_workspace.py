@@ -77,7 +77,7 @@ TESTED_BY_SHARDS = {
     "crates/rdd/tests/sources.rs",
     "examples/fraud/tests/kafka.rs",
     "a_character_is_compared_with_its_saved_code",
-    "append_compares_a_column_that_only_some_files_have",
+    "append_with_more_or_fewer_columns_is_refused",
     "compressed_pages_round_trip",
     "decimals_keep_all_digits",
     "kafka_settings_that_a_source_does_not_use",
