@@ -72,8 +72,7 @@ impl RotatedFiles {
         let default = Rotation::CountsDown(format!("{name}.*"));
         let rotation = stated.unwrap_or(&default);
         let mut files = Vec::new();
-        let subdirectory = rotation.pattern().parent().unwrap_or_else(|| Path::new(""));
-        for (path, metadata) in siblings(log, subdirectory)? {
+        for (path, metadata) in other_files(log, &directory_of(log, stated))? {
             let is_compressed = Compression::of_name(&path).is_some() || is_unsupported(&path);
             // While the original exists, its compressed copy may be incomplete.
             if is_compressed && path.with_extension("").exists() {
@@ -131,19 +130,19 @@ impl RotatedFiles {
     }
 }
 
+/// Returns the directory of the rotated files. It is empty for the current directory.
+pub(super) fn directory_of(log: &Path, stated: Option<&Rotation>) -> PathBuf {
+    let relative = stated.and_then(|rotation| rotation.pattern().parent());
+    log.with_file_name(relative.unwrap_or_else(|| Path::new("")))
+}
+
 /// Returns a value that changes with each rotation, or `None` if there is none at present.
 pub(super) fn directory_time(log: &Path, stated: Option<&Rotation>) -> Option<SystemTime> {
     /// A second change within a tick of the file system's clock may leave the time unchanged.
     const TICK_MAX: Duration = Duration::from_millis(50);
 
-    let relative = stated.and_then(|rotation| rotation.pattern().parent());
-    let directory = log.with_file_name(relative.unwrap_or_else(|| Path::new("")));
-    let time = Path::new(".")
-        .join(directory)
-        .metadata()
-        .ok()?
-        .modified()
-        .ok()?;
+    let directory = Path::new(".").join(directory_of(log, stated));
+    let time = directory.metadata().ok()?.modified().ok()?;
     let is_recent = time.elapsed().is_ok_and(|age| age < TICK_MAX);
     (!is_recent).then_some(time)
 }
@@ -159,11 +158,10 @@ pub(super) fn is_unsupported(path: &Path) -> bool {
     matches!(extension, Some("bz2" | "lz4" | "lzma" | "Z" | "zip"))
 }
 
-/// Lists the regular files but `log` in a directory that is relative to that of `log`. Files that
-/// disappear during the scan are skipped.
-pub(super) fn siblings(log: &Path, relative: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
-    let directory = log.with_file_name(relative);
-    let entries = match fs::read_dir(Path::new(".").join(&directory)) {
+/// Lists the regular files in `directory`, except `log`. Files that disappear during the scan are
+/// skipped.
+pub(super) fn other_files(log: &Path, directory: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let entries = match fs::read_dir(Path::new(".").join(directory)) {
         // The first rotation may create the directory.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,

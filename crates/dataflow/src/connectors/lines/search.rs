@@ -1,4 +1,4 @@
-//! Finds the file of a cursor, whatever rotations have happened since.
+//! Finds the file that a cursor refers to, after any number of rotations.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -6,7 +6,9 @@ use std::path::Path;
 use super::checked::{CheckedReader, Position};
 use super::cursor::{Cursor, Origin};
 use super::place::{Place, Samples};
-use super::rotated::{RotatedFile, RotatedFiles, Rotation, is_same_inode, modified_at, siblings};
+use super::rotated::{
+    RotatedFile, RotatedFiles, Rotation, directory_of, is_same_inode, modified_at, other_files,
+};
 
 /// The shortest fingerprint by which a file of any name is recognized.
 const FINGERPRINT_BYTES_MIN: usize = 64;
@@ -106,9 +108,8 @@ impl<'a> LogFiles<'a> {
         }
         // Other programs' files need not be readable.
         let open = |path: &Path| CheckedReader::open(path, position.offset, &position.tail).ok()?;
-        Ok(siblings(self.log, "".as_ref())?
-            .iter()
-            .find_map(|(path, _)| open(path)))
+        let others = other_files(self.log, &directory_of(self.log, None))?;
+        Ok(others.iter().find_map(|(path, _)| open(path)))
     }
 
     /// Opens, at its end, a copy that lacks the lines that were read between `copytruncate`'s copy
