@@ -112,7 +112,7 @@ impl<'r, M: GuestMemory + ?Sized> Request<'r, M> {
         Handled(Outcome::Kept(slot))
     }
 
-    /// Sets the request aside, and goes on with later ones. Each further round offers it again.
+    /// Defers the request, and continues with later ones. Each further round offers it again.
     pub fn postpone(self) -> Handled {
         Handled(Outcome::Postponed)
     }

@@ -175,7 +175,7 @@ impl<R: Ring> DeviceQueue<R> {
         self.error().map_or(Ok(notify), Err)
     }
 
-    /// Goes on from `stage`: hands out requests, publishes them, and leaves kicks so that no
+    /// Resumes at `stage`: hands out requests, publishes them, and leaves kicks so that no
     /// request can be missed.
     #[inline(always)]
     fn offer<D: Device<B>, B: ?Sized, M: GuestMemory + ?Sized>(

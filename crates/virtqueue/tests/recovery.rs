@@ -1,4 +1,5 @@
-//! A device that is killed between any two of its accesses to shared memory, also while it recovers.
+//! A device that is killed between any two of its accesses to shared memory, also while it
+//! recovers.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

@@ -40,7 +40,8 @@ pub(crate) const PAGES_MAX: usize = 1 << 14;
 /// - **Draining.** An invalidation completes only after the accesses to its pages that were in
 ///   flight have ended. An access lasts for one call of [`Bytes`](vm_memory::Bytes), or while the
 ///   iterator of `get_slices` exists. Code that keeps slices or pointers for longer needs a
-///   `virtqueue::KeptRequest` (with the feature `virtqueue`) or [`begin_access`](Self::begin_access).
+///   `virtqueue::KeptRequest` (with the feature `virtqueue`) or
+///   [`begin_access`](Self::begin_access).
 /// - **Hotplug.** The view follows [`SharedUnit::set_memory`].
 pub struct DmaMemory<M> {
     unit: SharedUnit<M>,

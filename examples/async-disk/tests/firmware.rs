@@ -56,8 +56,8 @@ fn application() -> [u8; 1024] {
 /// Returns a FAT12 file system whose boot sector and whose `EFI/BOOT/BOOTX64.EFI` both exit.
 fn image() -> Vec<u8> {
     let mut image = vec![0; 1 << 20];
-    // Sectors of 512 bytes, clusters of 2, 1 reserved sector, 1 FAT, 16 root entries, 2,048 sectors,
-    // and a FAT of 3 sectors.
+    // Sectors of 512 bytes, clusters of 2, 1 reserved sector, 1 FAT, 16 root entries, 2,048
+    // sectors, and a FAT of 3 sectors.
     put(
         &mut image,
         0,

@@ -62,8 +62,8 @@ impl Drop for Running {
     }
 }
 
-/// Runs a demo, which must succeed without a warning, leave nothing behind, and print these texts in
-/// this order.
+/// Runs a demo, which must succeed without a warning, leave nothing behind, and print these texts
+/// in this order.
 #[track_caller]
 pub fn assert_timeline(program: &str, texts: &[&str]) {
     let directory = tempfile::tempdir().expect("a directory");

@@ -157,8 +157,8 @@ impl Lines {
     }
 
     /// Restarts at the beginning of the oldest unread file, instead of failing, if no file contains
-    /// the previously read lines. Truncated lines are lost if they had not been read yet, or were read
-    /// only after the last snapshot.
+    /// the previously read lines. Truncated lines are lost if they had not been read yet, or were
+    /// read only after the last snapshot.
     #[must_use]
     pub fn restart_on_truncation(mut self) -> Self {
         self.log.options.restart_on_truncation = true;

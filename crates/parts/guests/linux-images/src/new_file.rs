@@ -25,7 +25,8 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     complete(NewFile::create(path)?, bytes)
 }
 
-/// Like [`write()`], but follows the umask. It is for results, and for the files of public packages.
+/// Like [`write()`], but follows the umask. It is for results, and for the files of public
+/// packages.
 ///
 /// # Errors
 ///

@@ -55,7 +55,7 @@ pub(crate) fn serve_session(machines: &mut Machines, node: usize) -> Result<bool
     });
     let left = left?.map_err(|source| Error::Gdb { node, source })?;
     if left != Left::Killed {
-        log::info!(target: "progress", "gdb has left: the run goes on from where it was");
+        log::info!(target: "progress", "gdb has left: the run resumes");
     }
     Ok(left == Left::Killed)
 }

@@ -298,7 +298,8 @@ impl Snapshots {
         reserve: Reserve,
         write: impl FnOnce(&mut dyn Write) -> Result<(), StoreError> + Send + 'static,
     ) -> Result<Job> {
-        let (file_id, dir) = (getrandom::u64()?, self.dir.clone());
+        let file_id = getrandom::u64()?;
+        let dir = self.dir.clone();
         let task = Task::spawn(&self.waker, move |cancelled| {
             let (mut storage, disk) = (Files::new(&dir), Disk::new(&dir));
             let writer = SnapshotWriter::new(&mut storage, file_id, last, inline_max);

@@ -70,7 +70,8 @@ impl VirtioPci {
         role: SriovRole,
     ) -> (Self, Claims) {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
-        let (identity, memory) = (Device::<C>::identity(&net), Arc::clone(memory));
+        let identity = Device::<C>::identity(&net);
+        let memory = Arc::clone(memory);
         let (transport, claims) = match role {
             SriovRole::Physical(count) => {
                 let (transport, mut function) = VirtioTransport::physical(identity, memory, count);
