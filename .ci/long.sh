@@ -3,7 +3,7 @@
 
 shards=(full_size slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads
   kafka parquet s3 ballista benches iommu peer_benches features alone platforms msrv outside publish
-  packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython porcupine)
+  packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython porcupine paging)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -95,6 +95,21 @@ step_porcupine() {
   rm -f "$histories"/*.history
   run_long_tests 'package(raft-node) and test(/^rolling_upgrade::/)'
   (cd crates/raft-node/tests/porcupine && go run . "$histories"/*.history)
+}
+
+# guest-paging lists and translates as QEMU's monitor does, and builds without the standard library.
+step_paging() {
+  local target=${CARGO_TARGET_DIR:-target}
+  update_package_lists
+  require_languages python3
+  install_programs cpio gdb-multiarch
+  .ci/debian13 qemu
+  .ci/debian13 paging
+  cargo build -p guest-paging --example inspect
+  python3 -B crates/guest-paging/tests/qemu/compare.py "$target/debug/examples/inspect" \
+    "$target/tmp/dumps"
+  rustup target add x86_64-unknown-none
+  cargo check -p guest-paging --no-default-features --target x86_64-unknown-none
 }
 
 step_dpdk() {

@@ -17,7 +17,7 @@ FUZZ = Path(__file__).resolve().parent
 CORE = re.compile(
     r"(e1000|vtd|virtqueue|raft(?!_node)|rdd|snapshot|kvm_requests).*|direct_paging|nested_walk"
     r"|page_walk|paging_tlb|shadow|two_stages|interpreter|native_unit|self_modifying|svm|vmx"
-    r"|emulator"
+    r"|emulator|address_space"
 )
 ROW = "{:22} {:>11} {:>12} {:>8} {:>7}  {}"
 

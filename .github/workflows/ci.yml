@@ -60,6 +60,7 @@ jobs:
           - unicorn
           - cpython
           - porcupine
+          - paging
           - fuzz_sanitized
           - s3
           - ballista

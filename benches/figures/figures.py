@@ -92,7 +92,8 @@ def environment() -> dict[str, str]:
         for directory in ("benches/peers/raft_durable", "benches/peers", ".")
         for package in tomllib.loads(Path(directory, "Cargo.lock").read_text())["package"]
     }
-    rust_peers = "openraft raft raft-engine timely unicorn-engine virtio-queue vm-memory x86_64"
+    rust_peers = "memflow openraft raft raft-engine timely unicorn-engine virtio-queue vm-memory"
+    rust_peers += " x86_64"
     python_peers = "apache-flink-libraries duckdb polars pyspark qiling unicorn"
     versions = [f"{name} {crates[name]}" for name in rust_peers.split()]
     versions += [f"{name} {importlib.metadata.version(name)}" for name in python_peers.split()]

@@ -126,6 +126,18 @@ TABLES = {
     "guest-paging": Table(
         "guest-paging", ("guest-paging", "page walks"), 2, "ns", ["Unicorn", "x86_64"]
     ),
+    "walks-without-lto": Table(
+        "walks-without-lto", ("guest-paging", "page walks without LTO"), 2, "ns", ["x86_64"]
+    ),
+    "inspection": Table(
+        "inspection",
+        ("guest-paging", "inspection"),
+        9,
+        "ns",
+        ["memflow"],
+        ["recursion", "slice", "copy"],
+        omitted={"recursion": 7, "slice": 7, "copy": 3},
+    ),
     "microbenchmarks": Table(
         "microbenchmarks", ("x86-dbt", "microbenchmarks"), 10, "ns", ["QEMU TCG"], ["host"]
     ),

@@ -38,6 +38,13 @@ def columns(pattern: str, *engines: str) -> Parser:
     return parse
 
 
+def parse_inspection(output: str) -> Samples:
+    for case, costs in lines("(.+): (ours .+)", output):
+        for cost in costs.split(", "):
+            engine, time = cost.split()
+            yield case, engine, float(time)
+
+
 def parse_virtqueue(output: str) -> Samples:
     pattern = r"# # event \| # # # \S+ #"
     for length, batch, by_hand, serve, pop, peer in lines(pattern, output):
@@ -131,6 +138,7 @@ RDD_BENCH = (
     f"""{BUILD_RDD} --bench rdd --message-format json | grep -oP '[^"]+/out/rdd-\\w+(?=")'"""
 )
 PEERS = "--release --manifest-path benches/peers/Cargo.toml --no-default-features"
+WITHOUT_LTO = PEERS.replace("--release", "--profile without-lto")
 RAFT_DURABLE = "--release --manifest-path benches/peers/raft_durable/Cargo.toml"
 
 SUITES = {
@@ -138,6 +146,12 @@ SUITES = {
         "walks_vs_unicorn",
         columns("(.+): ours #, Unicorn #, x86_64 #", "ours", "Unicorn", "x86_64"),
     ),
+    "walks-without-lto": Suite(
+        [f"cargo build {WITHOUT_LTO} --bin walks_vs_unicorn"],
+        "benches/peers/target/without-lto/walks_vs_unicorn",
+        columns("(.+): ours #, x86_64 #", "ours", "x86_64"),
+    ),
+    "inspection": peer_suite("inspection_vs_memflow", parse_inspection),
     "virtqueue": bench_suite("virtqueue", "virtqueue", "table", parse_virtqueue),
     "e1000": peer_suite("e1000_vs_qemu", columns("(.+): ours #, QEMU #", "ours", "QEMU")),
     "vtd": bench_suite(

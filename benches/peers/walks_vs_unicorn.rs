@@ -1,5 +1,6 @@
 //! Compares the time of a 4-level page walk with Unicorn's, which is QEMU's walker, and with that
-//! of the `x86_64` crate, which checks neither permissions nor the bounds of memory.
+//! of the `x86_64` crate, which checks neither permissions nor the bounds of memory. Unicorn runs
+//! only with its feature.
 
 use std::hint::black_box;
 
@@ -8,6 +9,7 @@ use guest_paging::x86::{
     self, Access, AccessKind, Context, Privilege, Processor, Registers, Vendor,
 };
 use guest_paging::{Gva, PinnedMemory};
+#[cfg(feature = "unicorn")]
 use unicorn_engine::{Arch, Mode, Prot, RegisterX86, Unicorn};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_64::VirtAddr;
@@ -30,8 +32,13 @@ struct Table([u64; 512]);
 fn main() {
     println!("ns per walk, medians of {ROUNDS} alternating rounds");
     for gib in [1, 16] {
-        let [ours, unicorn, unchecked] = compare(gib);
-        println!("{gib} GiB mapped: ours {ours:.1}, Unicorn {unicorn:.1}, x86_64 {unchecked:.1}");
+        let mut costs = Vec::new();
+        for (name, mut times) in ["ours", "Unicorn", "x86_64"].into_iter().zip(compare(gib)) {
+            if !times.is_empty() {
+                costs.push(format!("{name} {:.1}", median(&mut times)));
+            }
+        }
+        println!("{gib} GiB mapped: {}", costs.join(", "));
     }
 }
 
@@ -53,6 +60,7 @@ fn tables(gib: usize) -> Vec<Table> {
     tables
 }
 
+#[cfg(feature = "unicorn")]
 fn unicorn(memory: &[u8]) -> Unicorn<'static, ()> {
     let mut unicorn = Unicorn::new(Arch::X86, Mode::MODE_64).unwrap();
     unicorn.mem_map(0, memory.len() as u64, Prot::ALL).unwrap();
@@ -67,13 +75,14 @@ fn unicorn(memory: &[u8]) -> Unicorn<'static, ()> {
 }
 
 /// Each walker has its own copy of the tables, so that none warms the caches for another.
-fn compare(gib: usize) -> [f64; 3] {
+fn compare(gib: usize) -> [Vec<f64>; 3] {
     let mut tables = tables(gib);
     let bytes: Vec<u8> = tables
         .iter()
         .flat_map(|table| table.0)
         .flat_map(u64::to_le_bytes)
         .collect();
+    #[cfg(feature = "unicorn")]
     let mut unicorn = unicorn(&bytes);
 
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), bytes.len())]).unwrap();
@@ -108,6 +117,7 @@ fn compare(gib: usize) -> [f64; 3] {
                 .gpa
                 .0
         }));
+        #[cfg(feature = "unicorn")]
         times[1].push(time(gib, |gva| {
             unicorn.vmem_translate(gva, Prot::READ).unwrap()
         }));
@@ -118,7 +128,7 @@ fn compare(gib: usize) -> [f64; 3] {
                 .as_u64()
         }));
     }
-    times.map(|mut times| median(&mut times))
+    times
 }
 
 /// Nanoseconds to translate one of many scattered addresses. `gib` is a power of two.

@@ -1,6 +1,6 @@
 //! Address types. Each address space has its own type, so that addresses cannot be mixed up.
 
-use std::fmt;
+use core::fmt;
 
 /// A guest virtual address, which the x86 manuals call a *linear* address.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,5 +29,33 @@ impl fmt::Display for Gpa {
 impl fmt::Display for Hpa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:#x}", self.0)
+    }
+}
+
+impl From<u64> for Gva {
+    #[inline]
+    fn from(address: u64) -> Self {
+        Self(address)
+    }
+}
+
+impl From<Gva> for u64 {
+    #[inline]
+    fn from(address: Gva) -> Self {
+        address.0
+    }
+}
+
+impl From<u64> for Gpa {
+    #[inline]
+    fn from(address: u64) -> Self {
+        Self(address)
+    }
+}
+
+impl From<Gpa> for u64 {
+    #[inline]
+    fn from(address: Gpa) -> Self {
+        address.0
     }
 }

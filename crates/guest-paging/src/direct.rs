@@ -13,6 +13,9 @@
 
 mod validate;
 
+use alloc::vec;
+use alloc::vec::Vec;
+
 use crate::address::Hpa;
 use crate::x86::spec::{ADDRESS, NO_EXECUTE, PAGE_SIZE, PRESENT, USER, WRITE};
 use crate::{Gva, TableMemory};
@@ -141,7 +144,7 @@ pub struct Direct<F> {
     first: u64,
     frames: Vec<Frame>,
     /// The level 4 table indices that are reserved for the hypervisor.
-    reserved: std::ops::Range<u16>,
+    reserved: core::ops::Range<u16>,
     root: Option<u64>,
     /// Number of TLB flushes so far, modulo 2^16. A frame that was released in an earlier epoch
     /// cannot still be in a TLB. Wraparound is harmless, because it only causes an unnecessary
@@ -158,7 +161,7 @@ impl<F: FnMut()> Direct<F> {
     ///
     /// `flush` must flush the TLBs of all processors. It is called before a frame changes its type,
     /// if a TLB may still hold a mapping from the frame's previous use.
-    pub fn new(first: u64, count: u32, reserved: std::ops::Range<u16>, flush: F) -> Self {
+    pub fn new(first: u64, count: u32, reserved: core::ops::Range<u16>, flush: F) -> Self {
         Self {
             first,
             frames: vec![Frame::default(); count as usize],
@@ -326,8 +329,8 @@ impl<F: FnMut()> Direct<F> {
     }
 }
 
-impl<F> std::fmt::Debug for Direct<F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl<F> core::fmt::Debug for Direct<F> {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.debug_struct("Direct")
             .field("first", &self.first)
             .field("frames", &self.frames.len())

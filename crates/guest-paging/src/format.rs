@@ -27,7 +27,7 @@ pub(crate) trait Format {
     ) -> Result<(u8, Gpa), Self::Fault>;
 
     /// Returns the byte offset of the entry for `input` in a table of `level`.
-    fn offset(input: u64, level: u8) -> u64;
+    fn offset(context: &Self::Context, input: u64, level: u8) -> u64;
 
     /// Returns whether the walk can use `entry` unchanged: it is present, has no reserved bit set,
     /// and is already marked as accessed if this walk sets flags.
@@ -41,6 +41,7 @@ pub(crate) trait Format {
         set_flags: bool,
         level: u8,
         entry: Self::Entry,
+        _: Self::Access,
     ) -> bool {
         !Self::is_leaf(context, level, entry) && Self::is_usable(context, set_flags, level, entry)
     }
@@ -49,6 +50,22 @@ pub(crate) trait Format {
     #[inline(always)]
     fn is_fast_path_leaf(context: &Self::Context, level: u8, entry: Self::Entry) -> bool {
         Self::is_usable(context, false, level, entry)
+    }
+
+    /// Returns whether `leaf` is valid, permits `access`, and has the flags that the walk would
+    /// set. `denied` includes the leaf. False negatives are allowed.
+    #[inline(always)]
+    fn ends_fast_path(
+        context: &Self::Context,
+        set_flags: bool,
+        level: u8,
+        denied: Self::Entry,
+        leaf: Self::Entry,
+        access: Self::Access,
+    ) -> bool {
+        Self::is_fast_path_leaf(context, level, leaf)
+            && Self::permits(context, denied, leaf, access)
+            && (!set_flags || Self::mark_leaf(context, leaf, access) == leaf)
     }
 
     /// Returns the fault to raise if `entry` is not present or is malformed.
@@ -64,7 +81,7 @@ pub(crate) trait Format {
     fn is_leaf(context: &Self::Context, level: u8, entry: Self::Entry) -> bool;
 
     /// Returns the table that `entry` references.
-    fn table(entry: Self::Entry) -> Gpa;
+    fn table(context: &Self::Context, entry: Self::Entry) -> Gpa;
 
     /// Adds the permissions that `entry` denies to `denied`, which accumulates the restrictions of
     /// all higher levels.
@@ -91,7 +108,7 @@ pub(crate) trait Format {
     fn mark_table(entry: Self::Entry) -> Self::Entry;
 
     /// Returns `leaf` with the accessed and dirty flags that `access` sets.
-    fn mark_leaf(leaf: Self::Entry, access: Self::Access) -> Self::Entry;
+    fn mark_leaf(context: &Self::Context, leaf: Self::Entry, access: Self::Access) -> Self::Entry;
 
     fn translation(
         context: &Self::Context,

@@ -1,10 +1,5 @@
 //! The memory interface through which a walk atomically reads and updates page-table entries.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-
-use vm_memory::bitmap::{BS, BitmapSlice};
-use vm_memory::{Bytes, GuestAddress, GuestMemory, Permissions, VolatileMemory, VolatileSlice};
-
 use crate::Gpa;
 
 /// The result of a compare-exchange. The outer `Result` is an error if the memory is inaccessible.
@@ -12,7 +7,7 @@ use crate::Gpa;
 /// did not.
 pub type Exchange<V, E> = Result<Result<V, V>, E>;
 
-/// The memory that contains paging structures.
+/// The memory that contains paging structures, for walks that set flags as a processor does.
 ///
 /// A walk uses only naturally aligned addresses below 2^52 + 2^12. Entries are little-endian in
 /// memory, and implementations convert them to and from native byte order.
@@ -112,81 +107,5 @@ impl<M: TableMemory + ?Sized> TableMemory for &M {
 /// No memory backs the address. The result of reading it depends on the emulated platform. A PC
 /// returns all ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-#[error("no memory backs the entry")]
+#[error("no memory backs the address")]
 pub struct Unbacked;
-
-/// Adapts any [`GuestMemory`] to [`TableMemory`] by looking up the region on every access.
-///
-/// Slower than [`PinnedMemory`](crate::PinnedMemory), but supports memory hotplug and IOMMUs.
-#[derive(Clone, Copy, Debug)]
-pub struct SearchedMemory<'m, M: ?Sized>(pub &'m M);
-
-impl<'m, M: GuestMemory + ?Sized> SearchedMemory<'m, M> {
-    fn slice(
-        &self,
-        at: Gpa,
-        size: usize,
-    ) -> Result<VolatileSlice<'m, BS<'m, M::Bitmap>>, Unbacked> {
-        let slices = self
-            .0
-            .get_slices(GuestAddress(at.0), size, Permissions::ReadWrite);
-        slices
-            .ok()
-            .and_then(|mut slices| slices.next()?.ok())
-            .ok_or(Unbacked)
-    }
-}
-
-impl<M: GuestMemory + ?Sized> TableMemory for SearchedMemory<'_, M> {
-    type Error = Unbacked;
-
-    fn load_u32(&self, at: Gpa) -> Result<u32, Unbacked> {
-        let entry = self.0.load(GuestAddress(at.0), Ordering::Relaxed);
-        entry.map(u32::from_le).map_err(|_| Unbacked)
-    }
-
-    fn load_u64(&self, at: Gpa) -> Result<u64, Unbacked> {
-        let entry = self.0.load(GuestAddress(at.0), Ordering::Relaxed);
-        entry.map(u64::from_le).map_err(|_| Unbacked)
-    }
-
-    fn compare_exchange_u32(&self, at: Gpa, current: u32, new: u32) -> Exchange<u32, Unbacked> {
-        compare_exchange_u32(&self.slice(at, size_of::<u32>())?, 0, current, new)
-    }
-
-    fn compare_exchange_u64(&self, at: Gpa, current: u64, new: u64) -> Exchange<u64, Unbacked> {
-        compare_exchange_u64(&self.slice(at, size_of::<u64>())?, 0, current, new)
-    }
-}
-
-/// Atomically updates the entry at byte `offset` of `slice`, and marks it in the dirty bitmap.
-pub(crate) fn compare_exchange_u32<B: BitmapSlice>(
-    slice: &VolatileSlice<'_, B>,
-    offset: usize,
-    current: u32,
-    new: u32,
-) -> Exchange<u32, Unbacked> {
-    let entry: &AtomicU32 = slice.get_atomic_ref(offset).map_err(|_| Unbacked)?;
-    let (current, new) = (current.to_le(), new.to_le());
-    let exchanged = entry.compare_exchange(current, new, Ordering::AcqRel, Ordering::Relaxed);
-    if exchanged.is_ok() {
-        slice.bitmap().mark_dirty(offset, size_of::<u32>());
-    }
-    Ok(exchanged.map(u32::from_le).map_err(u32::from_le))
-}
-
-/// Atomically updates the entry at byte `offset` of `slice`, and marks it in the dirty bitmap.
-pub(crate) fn compare_exchange_u64<B: BitmapSlice>(
-    slice: &VolatileSlice<'_, B>,
-    offset: usize,
-    current: u64,
-    new: u64,
-) -> Exchange<u64, Unbacked> {
-    let entry: &AtomicU64 = slice.get_atomic_ref(offset).map_err(|_| Unbacked)?;
-    let (current, new) = (current.to_le(), new.to_le());
-    let exchanged = entry.compare_exchange(current, new, Ordering::AcqRel, Ordering::Relaxed);
-    if exchanged.is_ok() {
-        slice.bitmap().mark_dirty(offset, size_of::<u64>());
-    }
-    Ok(exchanged.map(u64::from_le).map_err(u64::from_le))
-}

@@ -10,8 +10,11 @@ use crate::x86::{
     self, Access, AccessKind, ErrorCode, PageFault, PagingMode, Privilege, Processor, Registers,
     Translation,
 };
-use crate::{Gpa, Gva, Observer, Paging, RegionHint, TableMemory, WalkError};
+use crate::{Gpa, Gva, Observer, Paging, RegionHint, RegisterError, TableMemory, WalkError};
 pub use crate::{probe, walk};
+
+pub(crate) const WITHOUT_PAGING: RegisterError =
+    RegisterError::Contradiction("nested paging and a host whose CR0.PG is clear");
 
 /// The nested page table root and the host's paging mode, decoded for [`walk`] and [`probe`].
 #[derive(Clone, Debug)]
@@ -21,17 +24,22 @@ impl Context {
     /// Creates a context. `registers` holds the host's CR0, CR4 and EFER, with `nCR3` in its `cr3`
     /// field. Protection keys do not apply to guest physical addresses.
     ///
+    /// # Errors
+    ///
+    /// Fails if CR0.PG is clear. On hardware, that makes VMRUN fail.
+    ///
     /// # Panics
     ///
-    /// Panics if MAXPHYADDR is not in `32..=52` or CR0.PG is clear. On hardware, VMRUN fails in
-    /// these cases.
-    pub fn new(processor: &Processor, registers: &Registers) -> Self {
-        assert!(registers.cr0 & CR0_PG != 0, "nested paging needs CR0.PG");
+    /// Panics if MAXPHYADDR is not in `32..=52`.
+    pub fn new(processor: &Processor, registers: &Registers) -> Result<Self, RegisterError> {
+        if registers.cr0 & CR0_PG == 0 {
+            return Err(WITHOUT_PAGING);
+        }
         let registers = Registers {
             cr4: registers.cr4 & !(CR4_PKE | CR4_PKS),
             ..*registers
         };
-        Self(x86::Context::new(processor, &registers))
+        Ok(Self(x86::Context::new(processor, &registers)))
     }
 
     /// Returns the format of the nested page tables.
@@ -107,7 +115,7 @@ impl Paging for Context {
             return Err(WalkError::Fault(address_width_fault(gpa, access, as_user)));
         }
         self.0
-            .translate::<M, O, SET_FLAGS>(memory, Gva(gpa.0), as_user, observer)
+            .walk_low_bits::<M, O, SET_FLAGS>(memory, gpa.0, as_user, observer)
             .map_err(|error| error.map_fault(|fault| nested_page_fault(gpa, access, fault)))
     }
 
@@ -123,7 +131,7 @@ impl Paging for Context {
             return None;
         }
         self.0
-            .glance::<M, SET_FLAGS>(memory, hint, Gva(gpa.0), user_access(access))
+            .glance_low_bits::<M, SET_FLAGS>(memory, hint, gpa.0, user_access(access))
     }
 }
 

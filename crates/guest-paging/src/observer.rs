@@ -1,5 +1,7 @@
 //! Observing the memory references of a walk.
 
+use alloc::vec::Vec;
+
 use crate::Gpa;
 
 /// Receives every memory reference that a walk makes, in order.

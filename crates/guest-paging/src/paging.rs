@@ -67,7 +67,8 @@ pub fn walk<C: Paging, M: TableMemory, O: Observer>(
     context.translate::<M, O, true>(memory, input, access, observer)
 }
 
-/// Translates `input` for `access` without writing anything, for debuggers and prefetching.
+/// Translates `input` for `access` without writing anything. A debugger, which asks for no
+/// particular access, uses [`AddressSpace`](crate::AddressSpace).
 ///
 /// # Errors
 ///

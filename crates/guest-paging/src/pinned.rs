@@ -13,9 +13,8 @@ use vm_memory::{
 };
 
 use crate::Gpa;
-use crate::memory::{
-    Exchange, RegionHint, TableMemory, Unbacked, compare_exchange_u32, compare_exchange_u64,
-};
+use crate::memory::{Exchange, RegionHint, TableMemory, Unbacked};
+use crate::searched::{compare_exchange_u32, compare_exchange_u64};
 
 const _: () = assert!(usize::BITS >= u64::BITS);
 
@@ -131,18 +130,22 @@ impl<'m, B: BitmapSlice> PinnedMemory<'m, B> {
 
     /// Loads the entry at `at`.
     #[inline(always)]
-    fn load<A: AtomicInteger>(&self, at: Gpa) -> Option<A::V> {
-        let low_memory = load::<A, B>(&self.low_memory, at.0, 0);
-        let preferred = low_memory.or_else(|| self.preferred.load::<A>(at, 0));
-        preferred.or_else(|| self.search(at)?.load::<A>(at, 0))
+    fn load<A: AtomicEntry>(&self, at: Gpa) -> Option<A::V> {
+        let low_memory = load::<A, B>(&self.low_memory, at.0);
+        let preferred = low_memory.or_else(|| self.preferred.load::<A>(at));
+        preferred.or_else(|| self.search(at)?.load::<A>(at))
     }
 
     /// Loads the entry at byte `offset` of `table`, if it is in the selected region.
     #[inline(always)]
-    fn peek<A: AtomicInteger>(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<A::V> {
+    fn peek<A: AtomicEntry>(&self, hint: RegionHint, table: Gpa, offset: u64) -> Option<A::V> {
         match hint {
-            RegionHint::First => load::<A, B>(&self.low_memory, table.0, offset),
-            RegionHint::Second => self.preferred.load::<A>(table, offset),
+            RegionHint::First => peek::<A, B>(&self.low_memory, table.0, offset),
+            RegionHint::Second => peek::<A, B>(
+                &self.preferred.slice,
+                self.preferred.wrapping_offset(table),
+                offset,
+            ),
         }
     }
 
@@ -192,15 +195,19 @@ impl<'m, B: BitmapSlice> PinnedRegion<'m, B> {
     /// Returns whether the region contains the byte at `gpa`.
     #[inline]
     pub(crate) fn contains(&self, gpa: Gpa) -> bool {
-        gpa.0.wrapping_sub(self.base.0) < self.len()
+        self.wrapping_offset(gpa) < self.len()
     }
 
-    /// Loads the entry at byte `offset` of `table`, if it is in the region.
+    /// Loads the entry at `at`, if it is in the region.
     #[inline(always)]
-    fn load<A: AtomicInteger>(&self, table: Gpa, offset: u64) -> Option<A::V> {
-        // If the address is below the region, the subtraction wraps to a huge offset that fails the
-        // bounds check.
-        load::<A, B>(&self.slice, table.0.wrapping_sub(self.base.0), offset)
+    fn load<A: AtomicEntry>(&self, at: Gpa) -> Option<A::V> {
+        load::<A, B>(&self.slice, self.wrapping_offset(at))
+    }
+
+    /// An address below the region wraps to a huge offset, which fails the bounds check.
+    #[inline(always)]
+    fn wrapping_offset(&self, gpa: Gpa) -> u64 {
+        gpa.0.wrapping_sub(self.base.0)
     }
 
     /// Returns the offset of `gpa` within [`slice`](Self::slice), or `None` if `gpa` is below the
@@ -210,31 +217,55 @@ impl<'m, B: BitmapSlice> PinnedRegion<'m, B> {
     }
 }
 
-/// Loads the entry at byte `table + offset` of `slice`.
-///
-/// The code is arranged to help the optimizer. Values that do not depend on `table` are computed
-/// first. Masking proves that both offsets are aligned, so one check of the slice's alignment
-/// covers all loads in a walk.
+/// Loads the entry at byte `at` of `slice`.
 #[inline(always)]
-fn load<A: AtomicInteger, B: BitmapSlice>(
+fn load<A: AtomicEntry, B: BitmapSlice>(slice: &VolatileSlice<'_, B>, at: u64) -> Option<A::V> {
+    slice.get_atomic_ref(at as usize).map(A::load_relaxed).ok()
+}
+
+/// Loads the entry at byte `table + offset` of `slice`, if the 4 KiB around it lie in the slice.
+///
+/// The code is arranged to help the optimizer. The bounds check does not depend on the offset
+/// within those 4 KiB. Masking proves that both offsets are aligned, so one check of the slice's
+/// alignment covers all loads in a walk.
+#[inline(always)]
+fn peek<A: AtomicEntry, B: BitmapSlice>(
     slice: &VolatileSlice<'_, B>,
     table: u64,
     offset: u64,
 ) -> Option<A::V> {
+    const PAGE: u64 = 4096;
     let alignment_mask = size_of::<A>() as u64 - 1;
     debug_assert_eq!(
         (table | offset) & alignment_mask,
         0,
         "entries are naturally aligned"
     );
-    slice.get_atomic_ref::<A>(0).ok()?;
-    let offset = (offset & !alignment_mask) as usize;
-    let shifted = slice.subslice(offset, slice.len().checked_sub(offset)?);
-    let shifted = shifted.ok()?;
-    let entry: &A = shifted
-        .get_atomic_ref((table & !alignment_mask) as usize)
-        .ok()?;
-    Some(entry.load(Ordering::Relaxed))
+    if slice.ptr_guard().as_ptr().addr() as u64 & alignment_mask != 0 {
+        return None;
+    }
+    let start = table.wrapping_add(offset & !(PAGE - 1)) & !alignment_mask;
+    let page = slice.subslice(start as usize, PAGE as usize).ok()?;
+    load::<A, B>(&page, offset & (PAGE - 1) & !alignment_mask)
+}
+
+/// `AtomicInteger::load` is not marked as inline, so without link-time optimization it is a call.
+trait AtomicEntry: AtomicInteger {
+    fn load_relaxed(&self) -> Self::V;
+}
+
+impl AtomicEntry for AtomicU32 {
+    #[inline(always)]
+    fn load_relaxed(&self) -> u32 {
+        self.load(Ordering::Relaxed)
+    }
+}
+
+impl AtomicEntry for AtomicU64 {
+    #[inline(always)]
+    fn load_relaxed(&self) -> u64 {
+        self.load(Ordering::Relaxed)
+    }
 }
 
 // `Relaxed` loads are sufficient. Each load's address comes from the previous entry, and that

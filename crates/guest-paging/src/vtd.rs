@@ -173,7 +173,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         }
     }
 
-    fn offset(input: u64, level: u8) -> u64 {
+    fn offset(_: &Context, input: u64, level: u8) -> u64 {
         table64::offset(input, level)
     }
 
@@ -199,7 +199,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         table64::is_leaf(level, entry)
     }
 
-    fn table(entry: u64) -> Gpa {
+    fn table(_: &Context, entry: u64) -> Gpa {
         table64::table(entry)
     }
 
@@ -225,7 +225,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         if FLAGS { entry | ACCESSED } else { entry }
     }
 
-    fn mark_leaf(leaf: u64, access: StageAccess) -> u64 {
+    fn mark_leaf(_: &Context, leaf: u64, access: StageAccess) -> u64 {
         match (FLAGS, access.kind) {
             (false, _) => leaf,
             (true, AccessKind::Write) => leaf | ACCESSED | DIRTY,

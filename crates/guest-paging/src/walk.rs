@@ -18,6 +18,10 @@ pub enum WalkError<F = x86::PageFault, E = Unbacked> {
     /// A fault to deliver to the guest.
     #[error("{0}")]
     Fault(F),
+    /// An x86 address is not canonical. A processor raises #GP(0), or #SS(0) for the stack. On Arm,
+    /// such an address causes an ordinary [`Fault`](Self::Fault).
+    #[error("the address is not canonical")]
+    NonCanonical,
     /// A paging-structure entry is inaccessible. The outcome depends on the emulated platform, so
     /// the caller must decide how to handle it.
     #[error("the level {level} entry at {at} cannot be reached")]
@@ -40,6 +44,7 @@ impl<F, E> WalkError<F, E> {
         match self {
             Self::Fault(fault) => WalkError::Fault(f(fault)),
             Self::Table { level, at, source } => WalkError::Table { level, at, source },
+            Self::NonCanonical => WalkError::NonCanonical,
             Self::Contended => WalkError::Contended,
         }
     }
@@ -87,17 +92,20 @@ pub(crate) fn walk_fast<F: Format, M: TableMemory, const SET_FLAGS: bool>(
             if $level > top {
                 ($table, $denied)
             } else {
-                let offset = F::offset(input, $level);
+                let offset = F::offset(context, input, $level);
                 let entry = F::Entry::peek(memory, hint, $table, offset)?;
                 let denied = F::deny($denied, $level, entry);
-                if $level == 1 || !F::is_fast_path_table(context, SET_FLAGS, $level, entry) {
+                if $level == 1 || !F::is_fast_path_table(context, SET_FLAGS, $level, entry, access)
+                {
+                    if $level > 1 {
+                        // This makes the walk to a small page one straight line.
+                        core::hint::cold_path();
+                    }
                     let done = F::is_leaf(context, $level, entry)
-                        && F::is_fast_path_leaf(context, $level, entry)
-                        && F::permits(context, denied, entry, access)
-                        && (!SET_FLAGS || F::mark_leaf(entry, access) == entry);
+                        && F::ends_fast_path(context, SET_FLAGS, $level, denied, entry, access);
                     return done.then(|| F::translation(context, input, $level, denied, entry));
                 }
-                (F::table(entry), denied)
+                (F::table(context, entry), denied)
             }
         };
     }
@@ -194,7 +202,7 @@ impl<F: Format, M: TableMemory, O: Observer, const SET_FLAGS: bool> Walk<'_, F, 
             mut denied,
         } = self.start()?;
         loop {
-            let at = Gpa(table.0 + F::offset(self.input, level));
+            let at = Gpa(table.0 + F::offset(self.context, self.input, level));
             let mut entry = self.load(level, at)?;
             if !F::is_usable(self.context, SET_FLAGS, level, entry) {
                 entry = self.check_and_mark(level, at, entry)?;
@@ -205,7 +213,7 @@ impl<F: Format, M: TableMemory, O: Observer, const SET_FLAGS: bool> Walk<'_, F, 
             if F::is_leaf(self.context, level, entry) {
                 return self.finish(level, at, denied, entry);
             }
-            table = F::table(entry);
+            table = F::table(self.context, entry);
             level -= 1;
         }
     }
@@ -260,7 +268,7 @@ impl<F: Format, M: TableMemory, O: Observer, const SET_FLAGS: bool> Walk<'_, F, 
             let denial = F::permission_fault(self.context, self.input, denied, leaf, self.access);
             return Err(AttemptError::Failed(WalkError::Fault(denial)));
         }
-        let marked = F::mark_leaf(leaf, self.access);
+        let marked = F::mark_leaf(self.context, leaf, self.access);
         if SET_FLAGS && marked != leaf {
             leaf = self.update_entry(level, at, leaf, marked)?;
         }

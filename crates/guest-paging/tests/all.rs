@@ -1,13 +1,14 @@
 //! Builds all integration tests as one binary, so that shared code is compiled once.
 
+mod address_space;
 mod arm;
+mod canonical;
 mod composed;
 mod direct;
 #[cfg(target_arch = "x86_64")]
 mod kvm;
 #[cfg(target_arch = "x86_64")]
 mod kvm_faults;
-mod mappings;
 mod merged;
 mod model;
 mod nested;

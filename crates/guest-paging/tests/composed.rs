@@ -87,10 +87,10 @@ proptest! {
         let memory = random_memory(&mut random);
         let pinned = PinnedMemory::new(&memory).unwrap();
         let eptp = |root: u64, flags: bool| root << 12 | u64::from(flags) << 6 | 3 << 3 | 6;
-        let lower = ept::Context::new(&CAPABILITIES, eptp(0, flags[0]));
-        let upper = ept::Context::new(&CAPABILITIES, eptp(4 + random.next() % 4, flags[1]));
+        let lower = ept::Context::new(&CAPABILITIES, eptp(0, flags[0])).unwrap();
+        let upper = ept::Context::new(&CAPABILITIES, eptp(4 + random.next() % 4, flags[1])).unwrap();
         let mut composed = ComposedEpt::new(12);
-        let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(&upper));
+        let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(&upper)).unwrap();
         for _ in 0..40 {
             let gpa = (0..4).fold(0, |above, _| (above << 9) + random.next() % 4);
             let gpa = Gpa(gpa << 12 | 0x18);
@@ -144,7 +144,7 @@ pub(super) fn four_levels(vendor: Vendor, root: u64) -> (Processor, Registers) {
 /// Returns an NPT context whose root table is in page `root`.
 fn npt_context(root: u64) -> npt::Context {
     let (processor, registers) = four_levels(Vendor::Amd, root);
-    npt::Context::new(&processor, &registers)
+    npt::Context::new(&processor, &registers).unwrap()
 }
 
 /// Like [`random_memory`], with entries of the x86 format.
@@ -274,10 +274,10 @@ fn write_sets_both_dirty_flags() {
             .unwrap();
     }
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let lower = ept::Context::new(&CAPABILITIES, 0x8000 | 1 << 6 | 3 << 3 | 6);
-    let upper = ept::Context::new(&CAPABILITIES, 0x1000 | 1 << 6 | 3 << 3 | 6);
+    let lower = ept::Context::new(&CAPABILITIES, 0x8000 | 1 << 6 | 3 << 3 | 6).unwrap();
+    let upper = ept::Context::new(&CAPABILITIES, 0x1000 | 1 << 6 | 3 << 3 | 6).unwrap();
     let mut composed = ComposedEpt::new(8);
-    let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(&upper));
+    let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(&upper)).unwrap();
     let (read, write) = (access(AccessKind::Read), access(AccessKind::Write));
     let leaf = || memory.read_obj::<u64>(GuestAddress(0x4028)).unwrap();
     assert_eq!(
@@ -314,7 +314,7 @@ fn traced_page_traps_selected_accesses() {
         memory.write_obj(entry, GuestAddress(at)).unwrap();
     }
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let ept = ept::Context::new(&CAPABILITIES, 0x8000 | 3 << 3 | 6);
+    let ept = ept::Context::new(&CAPABILITIES, 0x8000 | 3 << 3 | 6).unwrap();
     let traced = Traced::new(&ept);
     traced.trace(Gpa(0x5010)..Gpa(0x5020), Trace::Write);
     traced.trace(Gpa(0x6000)..Gpa(0x7000), Trace::ReadWrite);
@@ -349,7 +349,7 @@ fn large_page_with_a_trace_is_reported_as_small_pages() {
         memory.write_obj(entry, GuestAddress(at)).unwrap();
     }
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let ept = ept::Context::new(&CAPABILITIES, 0x8000 | 3 << 3 | 6);
+    let ept = ept::Context::new(&CAPABILITIES, 0x8000 | 3 << 3 | 6).unwrap();
     let traced = Traced::new(&ept);
     let stage = Stage::new(1, &traced, BackingMemory::new(&pinned, 1), ());
     let write = access(AccessKind::Write);

@@ -281,6 +281,7 @@ fn compare(
     }
     let events = run(guest, memory, request);
     match walked {
+        Outcome::NonCanonical => panic!("the requests have canonical addresses"),
         Outcome::Mapped(Mapped { gpa, .. }) => {
             let inside = contains_gpa(&before, gpa);
             let expected = if inside { None } else { Some(gpa) };

@@ -108,7 +108,7 @@ fn compare(seed: u64) -> Result<[usize; 4], TestCaseError> {
     let pinned = PinnedMemory::new(&memory).unwrap();
     // Accessed and dirty flags are enabled in both EPTs, or in neither.
     let flags = (random.next() % 2) << 6;
-    let context = |eptp| ept::Context::new(&CAPABILITIES, eptp);
+    let context = |eptp| ept::Context::new(&CAPABILITIES, eptp).unwrap();
     let [lower, upper] = [0, L1_EPT_ROOT_PAGE].map(|root| context(root << 12 | flags | 3 << 3 | 6));
     let merged = ComposedStage {
         tables: RefCell::new(ComposedEpt::new(12)),

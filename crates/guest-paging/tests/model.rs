@@ -28,6 +28,7 @@ impl EventCounts {
             Outcome::PageFault { error_code, .. } if error_code & 8 != 0 => self.reserved += 1,
             Outcome::PageFault { .. } => self.denied += 1,
             Outcome::Absent { .. } => self.absent += 1,
+            Outcome::NonCanonical => {}
         }
     }
 
@@ -71,7 +72,7 @@ fn request(random: &mut Random, image: &mut Image, cr4: u64, efer: u64) -> WalkR
     WalkRequest {
         processor: arena::processor(random),
         registers,
-        gva: random.next(),
+        gva: arena::address(random, &registers),
         access,
         marking: random.chance(80),
     }

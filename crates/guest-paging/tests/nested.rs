@@ -82,7 +82,7 @@ impl Machine {
 
     fn ept(&self, stage: usize, eptp: u64) -> ept::Context {
         let levels = u64::from(self.trees[stage].levels);
-        ept::Context::new(&CAPABILITIES, (levels - 1) << 3 | eptp)
+        ept::Context::new(&CAPABILITIES, (levels - 1) << 3 | eptp).unwrap()
     }
 
     /// Returns the address of the first stage's EPT entry for `gpa` at `level`.
@@ -315,7 +315,8 @@ fn execute_only_pages_are_fetched_and_not_read() {
             ..CAPABILITIES
         },
         3 << 3,
-    );
+    )
+    .unwrap();
     machine.update_entry(machine.ept_entry(PAGE_GPA, 1), |entry| entry & !3);
     assert!(machine.walk_with_ept(&ept, FETCH).is_ok());
     let expected = Qualification::READ | Qualification::EXECUTABLE | FINAL_ACCESS;
@@ -332,7 +333,8 @@ fn mode_based_execute_uses_user_execute_bit() {
             ..CAPABILITIES
         },
         3 << 3,
-    );
+    )
+    .unwrap();
     let failed = machine.walk_with_ept(&ept, FETCH).unwrap_err();
     let expected = Qualification::FETCH | ALL_PERMITTED | FINAL_ACCESS;
     assert_eq!(failed, violation(PAGE_GPA + 0x789, expected));
@@ -487,7 +489,7 @@ fn npt_machine() -> (GuestMemoryMmap, Context, npt::Context, [Tree; 2]) {
         efer: 0xd00,
         ..Registers::default()
     };
-    let npt = npt::Context::new(&processor, &registers);
+    let npt = npt::Context::new(&processor, &registers).unwrap();
     (memory, guest(4, 0), npt, [guest_tree, nested_tree])
 }
 

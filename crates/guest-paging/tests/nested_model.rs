@@ -289,7 +289,7 @@ fn walk(
     let epts: Vec<_> = roots
         .iter()
         .map(|&(root, flags)| {
-            ept::Context::new(&capabilities, root | 3 << 3 | u64::from(flags) << 6)
+            ept::Context::new(&capabilities, root | 3 << 3 | u64::from(flags) << 6).unwrap()
         })
         .collect();
     let pinned = PinnedMemory::new(memory).unwrap();

@@ -45,7 +45,7 @@ fn stage_forwards_entries_of_both_sizes() {
     let memory = tables(EPT);
     let pinned = PinnedMemory::new(&memory).unwrap();
     for eptp in [FOUR_LEVELS, FOUR_LEVELS | 1 << 6, 4 << 3] {
-        let ept = ept::Context::new(&CAPABILITIES, eptp);
+        let ept = ept::Context::new(&CAPABILITIES, eptp).unwrap();
         let backing = BackingMemory::new(&pinned, 1);
         let stage = Stage::new(1, &ept, backing, ());
         for stage in [stage, Stage::new(1, &ept, backing, ()).probing()] {
@@ -81,7 +81,7 @@ fn ept_leaf_gives_memory_type_and_rights() {
         execute_only: false,
         ..CAPABILITIES
     };
-    let context = ept::Context::new(&capabilities, FOUR_LEVELS | 1 << 6);
+    let context = ept::Context::new(&capabilities, FOUR_LEVELS | 1 << 6).unwrap();
     let gpa = Gpa(0x8123);
     let walk = |leaf: u64| {
         store(&memory, LEAF, 0x9000 | leaf);
@@ -148,15 +148,10 @@ fn vtd_leaf_gives_permissions_and_snooping() {
 }
 
 #[test]
-fn x86_fast_path_translate_and_npt_agree() {
+fn x86_fast_path_and_npt_agree() {
     let memory = tables(Bits { leaf: 0x25, ..X86 });
     let pinned = PinnedMemory::new(&memory).unwrap();
     let (processor, registers) = four_levels(Vendor::Amd, 1);
-    assert_eq!(
-        x86::translate(&memory, &registers, Gva(0x8123)),
-        Some(Gpa(0x9123))
-    );
-    assert_eq!(x86::translate(&memory, &registers, Gva(0x7fff)), None);
     let (context, write) = (
         x86::Context::new(&processor, &registers),
         Access::new(Write, Privilege::User),
@@ -164,7 +159,7 @@ fn x86_fast_path_translate_and_npt_agree() {
     let fault = x86::walk(&pinned, &context, Gva(0x8123), write, &mut ()).unwrap_err();
     assert_eq!(fault.to_string(), "page fault at 0x8123, error code 0x7");
 
-    let npt = npt::Context::new(&processor, &registers);
+    let npt = npt::Context::new(&processor, &registers).unwrap();
     let found = npt
         .glance::<_, true>(&pinned, RegionHint::First, Gpa(0x8123), access(Read))
         .unwrap();
@@ -195,7 +190,7 @@ fn x86_fast_path_translate_and_npt_agree() {
 fn stage_cache_keeps_each_kind_of_access_to_a_page() {
     let memory = tables(EPT);
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let ept = ept::Context::new(&CAPABILITIES, FOUR_LEVELS);
+    let ept = ept::Context::new(&CAPABILITIES, FOUR_LEVELS).unwrap();
     for (slots, hits) in [(1024, 9), (1, 0)] {
         let (cache, trace) = (StageCache::new(&ept, slots), Trace::default());
         let stage = Stage::new(1, &cache, BackingMemory::new(&pinned, 1), &trace);
@@ -225,8 +220,8 @@ fn composed_entries_use_smaller_page_size_until_evicted() {
         store(&memory, at, entry);
     }
     let pinned = PinnedMemory::new(&memory).unwrap();
-    let [upper, lower, hardware] =
-        [FOUR_LEVELS, 0xa018, ComposedEpt::EPTP].map(|eptp| ept::Context::new(&CAPABILITIES, eptp));
+    let [upper, lower, hardware] = [FOUR_LEVELS, 0xa018, ComposedEpt::EPTP]
+        .map(|eptp| ept::Context::new(&CAPABILITIES, eptp).unwrap());
     let mut composed = ComposedEpt::new(7);
     for (gpa, size, tables, emptied) in [
         (0x4000_0000, PageSize::Size1G, 2, 0),

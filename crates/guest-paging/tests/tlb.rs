@@ -502,7 +502,7 @@ fn stage_cache_avoids_most_nested_references() {
         gib_pages: true,
         mode_based_execute: false,
     };
-    let ept = ept::Context::new(&capabilities, 0x2_0000 | 3 << 3 | 6);
+    let ept = ept::Context::new(&capabilities, 0x2_0000 | 3 << 3 | 6).unwrap();
     let cache = StageCache::new(&ept, 1024);
     let pinned = PinnedMemory::new(&memory).unwrap();
     let trace = Trace::default();

@@ -1,7 +1,7 @@
 //! Tests two-stage translation for Arm and VT-d by comparing nested walks with separate walks of
 //! each stage.
 
-use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
+use guest_paging::arm;
 use guest_paging::model::arena::Random;
 use guest_paging::nested::{
     self, BackingMemory, Cause, Failure, GuestPaging, Purpose, Stage, StageAccess, StageFault,
@@ -173,17 +173,24 @@ fn address(random: &mut Random) -> u64 {
 
 const KINDS: [AccessKind; 3] = [AccessKind::Read, AccessKind::Write, AccessKind::Fetch];
 
-fn arm_registers(stage: ArmStage, table: u64, number: u64) -> Registers {
-    Registers {
-        stage,
-        granule: Granule::Size4K,
-        tsz: 16,
-        output_bits: 48,
-        levels: 4,
-        table: Gpa(table),
-        hardware_access: number & 1 != 0,
-        hardware_dirty: number & 2 != 0,
-    }
+/// Four levels of 4 KiB at address 0. The low two bits of `flags` are HA and HD.
+fn arm_stage_1(flags: u64) -> arm::Context {
+    let tcr = (flags & 3) << 39 | 5 << 32 | 16;
+    arm::Context::new(&arm::Registers {
+        sctlr: 1,
+        tcr,
+        ttbr0: 0,
+        ttbr1: 0,
+    })
+    .unwrap()
+}
+
+/// The same for stage 2, at `LOWER_ROOT`.
+fn arm_stage_2(flags: u64) -> arm::Context {
+    arm::Context::stage_2(&arm::Stage2Registers {
+        vtcr: (flags & 3) << 21 | 5 << 16 | 2 << 6 | 16,
+        vttbr: LOWER_ROOT << 12,
+    })
 }
 
 /// Builds a stage 1 descriptor from the random bits in `number`. Most results are valid.
@@ -222,10 +229,9 @@ proptest! {
         let mut random = Random(seed);
         let words = words(&mut random, descriptor, STAGE_2);
         let pan = random.next() & 1 != 0;
-        let one = ArmStage::One { upper: false, pan };
-        let upper = arm::Context::new(&arm_registers(one, 0, random.next()));
-        let lower =
-            arm::Context::new(&arm_registers(ArmStage::Two, LOWER_ROOT << 12, random.next()));
+        let mut upper = arm_stage_1(random.next());
+        upper.set_pan(pan);
+        let lower = arm_stage_2(random.next());
         for _ in 0..8 {
             let number = random.next();
             let kind = KINDS[usize::try_from(number % 3).unwrap()];
@@ -274,12 +280,8 @@ fn random_stages_include_valid_mappings() {
     let mut random = Random(1);
     for _ in 0..200 {
         let tables = words(&mut random, descriptor, STAGE_2);
-        let one = ArmStage::One {
-            upper: false,
-            pan: false,
-        };
-        let upper = arm::Context::new(&arm_registers(one, 0, 1));
-        let lower = arm::Context::new(&arm_registers(ArmStage::Two, LOWER_ROOT << 12, 1));
+        let upper = arm_stage_1(1);
+        let lower = arm_stage_2(1);
         let access = arm::Access {
             kind: AccessKind::Read,
             el0: true,
@@ -335,12 +337,8 @@ fn nested_4_level_walk_makes_24_references() {
     let arm_memory = memory();
     identity(&arm_memory, 0, 3, 0x443);
     identity(&arm_memory, LOWER_ROOT, 3, 0x4c3);
-    let one = ArmStage::One {
-        upper: false,
-        pan: false,
-    };
-    let upper = arm::Context::new(&arm_registers(one, 0, 0));
-    let lower = arm::Context::new(&arm_registers(ArmStage::Two, LOWER_ROOT << 12, 0));
+    let upper = arm_stage_1(0);
+    let lower = arm_stage_2(0);
     let access = arm::Access {
         kind: AccessKind::Read,
         el0: true,
@@ -360,16 +358,11 @@ fn stage2_fault_identifies_its_origin() {
     let memory = memory();
     identity(&memory, 0, 3, 0x443);
     identity(&memory, LOWER_ROOT, 3, 0x4c3);
-    // In stage 2, unmap the page that holds the guest's level 2 table (in the Arm manual's
-    // numbering).
+    // In stage 2, unmap the page that holds the guest's level 2 table.
     let at = GuestAddress(((LOWER_ROOT + 3) << 12) + 8 * 2);
     memory.write_obj(0_u64, at).unwrap();
-    let one = ArmStage::One {
-        upper: false,
-        pan: false,
-    };
-    let upper = arm::Context::new(&arm_registers(one, 0, 0));
-    let lower = arm::Context::new(&arm_registers(ArmStage::Two, LOWER_ROOT << 12, 0));
+    let upper = arm_stage_1(0);
+    let lower = arm_stage_2(0);
     let pinned = PinnedMemory::new(&memory).unwrap();
     let stack = Stage::new(1, &lower, BackingMemory::new(&pinned, 1), ());
     let access = arm::Access {
@@ -379,7 +372,7 @@ fn stage2_fault_identifies_its_origin() {
     let failure = nested::walk(&stack, &upper, 0x5678, access, &mut ()).unwrap_err();
     let fault = arm::Fault {
         kind: arm::FaultKind::Translation,
-        level: 3,
+        level: 1,
     };
     let cause = Cause::Stage(StageFault::Arm(fault));
     assert_eq!(

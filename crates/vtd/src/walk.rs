@@ -152,6 +152,7 @@ fn walk_first_stage<M: GuestMemory + ?Sized>(
             WalkError::Fault(fault) => first_stage_fault_reason(memory, first, request, fault),
             WalkError::Table { level, .. } if level == first.levels => Reason::FirstTopInaccessible,
             WalkError::Table { .. } => Reason::FirstInaccessible,
+            WalkError::NonCanonical => Reason::NotCanonical,
             WalkError::Contended => Reason::FirstUpdateFailed,
         })?);
     }
@@ -232,6 +233,7 @@ fn walk_nested<M: GuestMemory + ?Sized>(
             WalkError::Table { level, source, .. } => {
                 nested_table_fault_reason(level == first.levels, source.cause)
             }
+            WalkError::NonCanonical => Reason::NotCanonical,
             WalkError::Contended => Reason::FirstUpdateFailed,
         })?;
         let access = StageAccess {

@@ -37,3 +37,9 @@ pub(crate) fn near(u: &mut Unstructured<'_>) -> Result<u64> {
 pub(crate) fn address(u: &mut Unstructured<'_>) -> Result<u64> {
     Ok(u.arbitrary::<u64>()? >> u.int_in_range(0..=63_u8)?)
 }
+
+/// An address at any distance from the bottom or the top of the 64-bit range.
+pub(crate) fn any_address(u: &mut Unstructured<'_>) -> Result<u64> {
+    let distance = address(u)?;
+    Ok(if one_in(u, 4)? { !distance } else { distance })
+}

@@ -54,6 +54,8 @@ mod e1000_restore;
 pub use self::{e1000::e1000, e1000_restore::e1000_restore};
 
 #[cfg(feature = "guest-paging")]
+mod address_space;
+#[cfg(feature = "guest-paging")]
 mod direct_paging;
 #[cfg(feature = "guest-paging")]
 mod nested_walk;
@@ -67,8 +69,8 @@ mod shadow;
 mod two_stages;
 #[cfg(feature = "guest-paging")]
 pub use self::{
-    direct_paging::direct_paging, nested_walk::nested_walk, page_walk::page_walk,
-    paging_tlb::paging_tlb, shadow::shadow, two_stages::two_stages,
+    address_space::address_space, direct_paging::direct_paging, nested_walk::nested_walk,
+    page_walk::page_walk, paging_tlb::paging_tlb, shadow::shadow, two_stages::two_stages,
 };
 
 #[cfg(feature = "raft-log")]

@@ -102,7 +102,8 @@ fn compose(
     // A/D updates may have changed entries of these tables too.
     composed.invept();
     let outcome = composed.violation(&pinned, lower, upper, gpa, access);
-    let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(upper));
+    let hardware =
+        ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(upper)).expect("4 or 5 levels");
     let found = ept::walk(&*composed, &hardware, gpa, access, &mut ());
     reached.add("composed entry filled", matches!(outcome, Composed::Filled));
     reached.add(
@@ -141,10 +142,7 @@ fn guest(input: &mut Unstructured<'_>) -> Result<Context> {
 
 fn ept(input: &mut Unstructured<'_>) -> Result<ept::Context> {
     let flags = input.arbitrary::<u64>()? & 1 << 6;
-    Ok(ept::Context::new(
-        &CAPABILITIES,
-        near(input)? | flags | 3 << 3 | 6,
-    ))
+    Ok(ept::Context::new(&CAPABILITIES, near(input)? | flags | 3 << 3 | 6).expect("4 or 5 levels"))
 }
 
 const CAPABILITIES: ept::Capabilities = ept::Capabilities {

@@ -10,6 +10,7 @@ use guest_paging::x86::{self, Access, Pdptes};
 
 use crate::Reached;
 use crate::damage::rarely_damaged;
+use crate::hostile_tables::any_address;
 use crate::memory::keep_heap;
 
 const GOALS: &[&str] = &[
@@ -17,6 +18,7 @@ const GOALS: &[&str] = &[
     "large page",
     "page fault",
     "table outside RAM",
+    "non-canonical address",
 ];
 
 /// CR4, EFER and a generator of mostly valid entries.
@@ -69,7 +71,7 @@ fn walk_all(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         let request = WalkRequest {
             processor,
             registers,
-            gva: u.arbitrary()?,
+            gva: any_address(u)?,
             access: *u.choose(&Access::ALL)?,
             marking: u.arbitrary()?,
         };
@@ -77,6 +79,7 @@ fn walk_all(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             Outcome::Mapped(page) if page.size == 4096 => "small page",
             Outcome::Mapped(_) => "large page",
             Outcome::PageFault { .. } => "page fault",
+            Outcome::NonCanonical => "non-canonical address",
             Outcome::Absent { .. } => "table outside RAM",
         };
         reached.add(goal, true);

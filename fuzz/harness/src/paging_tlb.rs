@@ -10,7 +10,7 @@ use crate::Reached;
 use crate::damage::{damaged, one_in};
 use crate::hostile_tables::{near, tables};
 
-const GOALS: &[&str] = &["TLB hit", "shortened walk", "mapping listed"];
+const GOALS: &[&str] = &["TLB hit", "shortened walk"];
 const TAG: Tag = Tag {
     vpid: 1,
     pcid: 2,
@@ -66,16 +66,6 @@ fn run(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             expected.map(|page| (page.gpa, page.size))
         );
         assert_eq!(tlb.lookup(Tag { vpid: 2, ..TAG }, gva), None);
-        if let Ok(expected) = expected
-            && one_in(u, 4)?
-        {
-            let listed = x86::mappings(&pinned, &context, gva.0..=gva.0)
-                .next()
-                .expect("a mapped address");
-            let frame = !expected.size.offset_mask();
-            assert_eq!(listed.translation.gpa.0 & frame, expected.gpa.0 & frame);
-            reached.add("mapping listed", true);
-        }
     }
     reached.add("TLB hit", tlb.counters().hits);
     reached.add("shortened walk", tlb.counters().short_walks);

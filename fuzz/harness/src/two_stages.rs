@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use arbitrary::{Result, Unstructured};
-use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
+use guest_paging::arm;
 use guest_paging::nested::{self, BackingMemory, Cause, GuestPaging, Stage, Structures, Trace};
 use guest_paging::tlb::StageCache;
 use guest_paging::vm_memory::GuestMemoryMmap;
@@ -28,7 +28,7 @@ fn walk_all(input: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let memory = tables(input, if sort == 0 { 0x443 } else { 7 })?;
     match sort {
         0 => {
-            let (upper, lower) = (arm_stage(input, true)?, arm_stage(input, false)?);
+            let (upper, lower) = (arm_stage_1(input)?, arm_stage_2(input)?);
             for _ in 0..ACCESSES_MAX {
                 let access = arm::Access {
                     kind: *input.choose(&KINDS)?,
@@ -99,27 +99,25 @@ where
     found.is_ok()
 }
 
-fn arm_stage(input: &mut Unstructured<'_>, first: bool) -> Result<arm::Context> {
-    let granule = *input.choose(&[Granule::Size4K, Granule::Size16K, Granule::Size64K])?;
-    let tsz = input.int_in_range(16..=39)?;
-    let levels = arm::stage_1_levels(granule, tsz);
-    let stage = if first {
-        ArmStage::One {
-            upper: input.arbitrary()?,
-            pan: input.arbitrary()?,
-        }
-    } else {
-        ArmStage::Two
+fn arm_stage_1(input: &mut Unstructured<'_>) -> Result<arm::Context> {
+    let tg0_and_t0sz = input.int_in_range(0..=2_u64)? << 14 | input.int_in_range(16..=39_u64)?;
+    let registers = arm::Registers {
+        sctlr: 1,
+        tcr: u64::from(input.arbitrary::<u32>()?) << 32 | tg0_and_t0sz,
+        ttbr0: near(input)?,
+        ttbr1: 0,
     };
-    Ok(arm::Context::new(&Registers {
-        stage,
-        granule,
-        tsz,
-        output_bits: input.int_in_range(32..=48)?,
-        levels,
-        table: Gpa(near(input)?),
-        hardware_access: input.arbitrary()?,
-        hardware_dirty: input.arbitrary()?,
+    let mut context = arm::Context::new(&registers).expect("little-endian tables");
+    context.set_pan(input.arbitrary()?);
+    Ok(context)
+}
+
+fn arm_stage_2(input: &mut Unstructured<'_>) -> Result<arm::Context> {
+    // TG0, SL0 and T0SZ that fit each other, with and without concatenated tables.
+    let shape = *input.choose(&[0x0090, 0x0058, 0x0022, 0x8090, 0x4056])?;
+    Ok(arm::Context::stage_2(&arm::Stage2Registers {
+        vtcr: u64::from(input.arbitrary::<u8>()?) << 16 | shape,
+        vttbr: near(input)?,
     }))
 }
 
@@ -162,7 +160,7 @@ fn nested_page_tables(input: &mut Unstructured<'_>) -> Result<npt::Context> {
         gib_pages: true,
         pse36: true,
     };
-    Ok(npt::Context::new(&processor, &registers))
+    Ok(npt::Context::new(&processor, &registers).expect("CR0.PG is set"))
 }
 
 fn gva(input: &mut Unstructured<'_>) -> Result<Gva> {

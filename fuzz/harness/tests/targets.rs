@@ -54,6 +54,7 @@ macro_rules! targets {
 
 targets! {
     ac97: 64,
+    address_space: 128,
     apic: 320,
     client_histories: 80,
     direct_paging: 64,

@@ -67,7 +67,7 @@ impl<F: FnMut()> Direct<F> {
         frame: u64,
     ) -> Result<(), ValidationError> {
         let index = self.checked_index(frame)?;
-        if !std::mem::take(&mut self.frames[index].pinned) {
+        if !core::mem::take(&mut self.frames[index].pinned) {
             return Err(ValidationError::NotPinned(frame));
         }
         let held = self.frames[index].frame_type();

@@ -1,8 +1,8 @@
 //! Decoding of the EPT pointer and capabilities into the masks that a walk uses.
 
-use crate::Gpa;
 use crate::bits::bits;
 use crate::table64::{self, ADDRESS, PAGE_SIZE_BIT};
+use crate::{Gpa, RegisterError};
 
 /// The settings that affect the EPT format. They come from CPUID, `IA32_VMX_EPT_VPID_CAP` and the
 /// VM-execution controls.
@@ -22,8 +22,7 @@ pub struct Capabilities {
     pub mode_based_execute: bool,
 }
 
-/// An EPT pointer and the processor's capabilities, decoded for [`walk`](crate::walk). The
-/// [`nested`](crate::nested) module has an example.
+/// An EPT pointer and the processor's capabilities, decoded for [`walk`](crate::walk).
 #[derive(Clone, Debug)]
 pub struct Context {
     root: Gpa,
@@ -47,26 +46,25 @@ impl Context {
     /// Bits 5:3 of `eptp` hold the number of levels minus one, and bit 6 enables accessed and dirty
     /// flags. The memory type in bits 2:0 is ignored.
     ///
+    /// # Errors
+    ///
+    /// Fails if the EPTP selects neither 4 nor 5 levels. On hardware, that makes VM entry fail.
+    ///
     /// # Panics
     ///
-    /// Panics if MAXPHYADDR is not in `32..=52`, or if the EPTP selects neither 4 nor 5 levels. On
-    /// hardware, such an EPTP makes VM entry fail.
-    pub fn new(capabilities: &Capabilities, eptp: u64) -> Self {
+    /// Panics if MAXPHYADDR is not in `32..=52`.
+    pub fn new(capabilities: &Capabilities, eptp: u64) -> Result<Self, RegisterError> {
         assert!(
             (32..=52).contains(&capabilities.maxphyaddr),
             "MAXPHYADDR is 32 to 52"
         );
-        let levels = match eptp >> 3 & 7 {
-            3 => 4,
-            4 => 5,
-            _ => panic!("the EPTP asks for 4 or 5 levels"),
-        };
+        let levels = levels(eptp)?;
         let misconfigured_rights = (0..8)
             .filter(|rights| !rights_are_allowed(*rights, capabilities.execute_only))
             .fold(0, |all, rights| all | 1 << rights);
         let reserved = reserved(capabilities);
         let flags = eptp & FLAGS_ENABLE != 0;
-        Self {
+        Ok(Self {
             root: Gpa(eptp & ADDRESS),
             levels,
             flags,
@@ -81,7 +79,7 @@ impl Context {
                 })
                 .fold(0, |all, low| all | 1 << low),
             misconfigured_rights,
-        }
+        })
     }
 
     /// Returns the number of levels: 4 or 5.
@@ -160,6 +158,18 @@ impl Context {
     }
 }
 
+/// Returns the number of levels that `eptp` selects.
+pub(crate) fn levels(eptp: u64) -> Result<u8, RegisterError> {
+    match (eptp >> 3 & 7) as u8 {
+        3 => Ok(4),
+        4 => Ok(5),
+        value => Err(RegisterError::OutOfRange {
+            field: "the EPTP's page-walk length",
+            value,
+        }),
+    }
+}
+
 /// Returns whether a combination of permissions is legal. Write always requires read. Execute
 /// requires read unless the processor supports execute-only pages.
 fn rights_are_allowed(rights: u64, execute_only: bool) -> bool {
@@ -199,10 +209,10 @@ fn fast_path_flags(capabilities: &Capabilities, flags: bool) -> u64 {
     bits
 }
 
-pub(super) const READ: u64 = 1 << 0;
-pub(super) const WRITE: u64 = 1 << 1;
-pub(super) const EXECUTE: u64 = 1 << 2;
-pub(super) const RIGHTS: u64 = READ | WRITE | EXECUTE;
+pub(crate) const READ: u64 = 1 << 0;
+pub(crate) const WRITE: u64 = 1 << 1;
+pub(crate) const EXECUTE: u64 = 1 << 2;
+pub(crate) const RIGHTS: u64 = READ | WRITE | EXECUTE;
 pub(super) const ACCESSED: u64 = 1 << 8;
 pub(super) const DIRTY: u64 = 1 << 9;
 pub(super) const EXECUTE_USER: u64 = 1 << 10;

@@ -142,7 +142,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[inline(always)]
-    fn offset(input: u64, level: u8) -> u64 {
+    fn offset(_: &Context, input: u64, level: u8) -> u64 {
         table64::offset(input, level)
     }
 
@@ -154,7 +154,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[inline(always)]
-    fn is_fast_path_table(context: &Context, _: bool, level: u8, entry: u64) -> bool {
+    fn is_fast_path_table(context: &Context, _: bool, level: u8, entry: u64, _: Request) -> bool {
         context.is_fast_path_table(level, entry)
     }
 
@@ -185,7 +185,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[inline(always)]
-    fn table(entry: u64) -> Gpa {
+    fn table(_: &Context, entry: u64) -> Gpa {
         table64::table(entry)
     }
 
@@ -216,7 +216,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[inline(always)]
-    fn mark_leaf(leaf: u64, access: Request) -> u64 {
+    fn mark_leaf(_: &Context, leaf: u64, access: Request) -> u64 {
         leaf | access.leaf_flags
     }
 

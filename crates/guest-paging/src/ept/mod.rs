@@ -1,6 +1,6 @@
 //! EPT: the extended page tables of VMX, which translate guest physical addresses (SDM 3C, 28.3).
 
-mod context;
+pub(crate) mod context;
 mod fault;
 mod format;
 

@@ -156,6 +156,17 @@ pub fn processor(random: &mut Random) -> Processor {
     }
 }
 
+/// Returns a random address, which is rarely non-canonical under `registers`.
+pub fn address(random: &mut Random, registers: &Registers) -> u64 {
+    let unused_bits = if registers.cr4 & 1 << 12 != 0 { 7 } else { 16 };
+    let address = random.next();
+    if address.is_multiple_of(32) {
+        address
+    } else {
+        ((address << unused_bits).cast_signed() >> unused_bits).cast_unsigned()
+    }
+}
+
 /// Writes the image to a memory that can be walked.
 pub fn memory(image: &Image) -> GuestMemoryMmap {
     let ranges: Vec<_> = image
@@ -206,6 +217,7 @@ pub(crate) fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>
             error_code: fault.error_code.bits(),
             cr2: fault.cr2.0,
         },
+        Err(WalkError::NonCanonical) => Outcome::NonCanonical,
         Err(WalkError::Table { level, at, .. }) => Outcome::Absent { level, at: at.0 },
         Err(WalkError::Contended) => panic!("nobody else writes this memory"),
     }

@@ -24,6 +24,8 @@ pub enum Outcome {
         /// The faulting address.
         cr2: u64,
     },
+    /// The address is not canonical, so the access raises #GP or #SS.
+    NonCanonical,
     /// An entry is outside memory.
     Absent {
         /// The level of its table.
@@ -90,6 +92,13 @@ impl WalkRequest {
         let Some(mode) = self.mode() else {
             return Outcome::Mapped(self.mapping_without_paging());
         };
+        if let Mode::Long { levels } = mode {
+            let highest = 11 + 9 * levels;
+            let sign = is_bit_set(self.gva, highest);
+            if (highest..64).any(|bit| is_bit_set(self.gva, bit) != sign) {
+                return Outcome::NonCanonical;
+            }
+        }
         match self.collect_entries(mode, image) {
             Ok(used) => self.check_access(mode, &used, image),
             Err(outcome) => outcome,

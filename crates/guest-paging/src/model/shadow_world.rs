@@ -488,7 +488,9 @@ impl World {
                     }
                     return;
                 }
-                Resolution::GuestFault(_) | Resolution::Unreachable { .. } => {
+                Resolution::GuestFault(_)
+                | Resolution::NonCanonical
+                | Resolution::Unreachable { .. } => {
                     self.events.faults += 1;
                     // A page fault invalidates the translation of its address (SDM 4.10.4.1).
                     self.history.remove(&(gva & !0xfff));

@@ -8,9 +8,11 @@
 //! et al., "The Turtles Project", OSDI 2010, 3.3). The composed tables are filled on demand, and
 //! cleared when L1 executes INVEPT or flushes the ASID.
 
-use std::marker::PhantomData;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::marker::PhantomData;
 
-use super::{BackingMemory, Failure, Purpose, Stage, StageAccess, StageFault, Structures};
+use super::{BackingMemory, Cause, Failure, Purpose, Stage, StageAccess, StageFault, Structures};
 use crate::ept::{self, MemoryType, Rights};
 use crate::memory::Exchange;
 use crate::table64::PAGE_SIZE_BIT;
@@ -81,8 +83,8 @@ pub enum Composed<E = Unbacked, F = ept::Fault> {
     Filled,
     /// L1's tables deny the access. The caller should reflect this exit to L1.
     Reflect(F),
-    /// The host's tables deny the access, or a table is not backed by memory. The host must handle
-    /// the failure itself.
+    /// The host's tables deny the access, a table is not backed by memory, or the address is too
+    /// wide. The host must handle the failure itself.
     Own(Failure<E>),
 }
 
@@ -133,7 +135,7 @@ impl ComposedNpt {
             efer: EFER_LMA | EFER_NXE,
             ..Registers::default()
         };
-        npt::Context::new(&processor, &registers)
+        npt::Context::new(&processor, &registers).expect("CR0.PG is set")
     }
 }
 
@@ -158,11 +160,6 @@ where
 
     /// Handles an EPT violation or nested page fault at the L2 address `gpa`. `level_1_2` describes
     /// L1's tables for L2, and `level_0_1` the host's tables for L1.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `level_1_2` maps `gpa` and `gpa` is wider than 48 bits. The composed tables have
-    /// only 4 levels.
     pub fn violation<M: TableMemory>(
         &mut self,
         memory: &M,
@@ -214,7 +211,12 @@ where
             Err(WalkError::Fault(fault)) => return Composed::Reflect(fault),
             Err(error) => return Composed::Own(host_failure(1, error)),
         };
-        assert!(gpa.0 >> 48 == 0, "composed structures have 4 levels");
+        if gpa.0 >> 48 != 0 {
+            return Composed::Own(Failure {
+                dimension: 1,
+                cause: Cause::TooWideToCompose(gpa),
+            });
+        }
         let lower = match walk(
             &backing,
             level_0_1,

@@ -45,6 +45,13 @@ pub enum Cause<E = Unbacked> {
     /// A page fault in an x86 guest's own tables (dimension 0).
     #[error("{0}")]
     PageFault(PageFault),
+    /// See [`WalkError::NonCanonical`] (dimension 0).
+    #[error("the address is not canonical")]
+    NonCanonical,
+    /// An L2 address is wider than the 48 bits that [`ComposedTables`](super::ComposedTables) map.
+    /// The host must emulate the access.
+    #[error("the address {0} is too wide for composed tables; emulate the access")]
+    TooWideToCompose(Gpa),
     /// A stage 1 fault in an Arm guest's own tables (dimension 0).
     #[error("{0}")]
     Arm(arm::Fault),
@@ -89,6 +96,10 @@ impl<E> Failure<E> {
             WalkError::Fault(fault) => Self {
                 dimension,
                 cause: cause(fault),
+            },
+            WalkError::NonCanonical => Self {
+                dimension,
+                cause: Cause::NonCanonical,
             },
             WalkError::Table { source, .. } => source,
             WalkError::Contended => Self {

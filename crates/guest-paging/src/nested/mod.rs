@@ -9,37 +9,7 @@
 //! dimensions, a walk needs `(n + 1)(m + 1)... - 1` memory references. That is 24 for two 4-level
 //! dimensions, and 35 for two 5-level dimensions.
 //!
-//! This example translates an address through guest page tables and EPT:
-//!
-//! ```
-//! use guest_paging::nested::{self, BackingMemory, Stage};
-//! use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-//! use guest_paging::x86::{Access, AccessKind, Context, Privilege, Processor, Registers, Vendor};
-//! use guest_paging::{Gpa, Gva, PinnedMemory, ept};
-//!
-//! let ram = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x40_0000)])?;
-//! // EPT maps the guest's first 2 MiB to 0x20_0000. The guest identity-maps its first GiB.
-//! let ept_entries = [(0x1000, 0x2007_u64), (0x2000, 0x3007), (0x3000, 0x20_00b7)];
-//! let guest_entries = [(0x20_1000, 0x2007), (0x20_2000, 0x87)];
-//! for (address, entry) in ept_entries.into_iter().chain(guest_entries) {
-//!     ram.write_obj(entry, GuestAddress(address))?;
-//! }
-//! let capabilities = ept::Capabilities {
-//!     maxphyaddr: 48, mib_pages: true, gib_pages: true,
-//!     execute_only: false, mode_based_execute: false,
-//! };
-//! let ept = ept::Context::new(&capabilities, 0x1000 | 3 << 3); // 4 levels
-//! let guest = Context::new(
-//!     &Processor { vendor: Vendor::Intel, maxphyaddr: 48, gib_pages: true, pse36: true },
-//!     &Registers { cr0: 0x8001_0001, cr3: 0x1000, cr4: 0x20, efer: 0xd00, ..Default::default() },
-//! );
-//!
-//! let stack = Stage::new(1, &ept, BackingMemory::new(PinnedMemory::new(&ram)?, 1), ());
-//! let read = Access::new(AccessKind::Read, Privilege::User);
-//! let translation = nested::walk(&stack, &guest, Gva(0x5678), read, &mut ())?;
-//! assert_eq!((translation.guest.gpa, translation.address), (Gpa(0x5678), Gpa(0x20_5678)));
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! Step 5 of the crate's guide has an example.
 
 mod composed;
 mod failure;

@@ -1,6 +1,7 @@
 //! Recording the memory references of a nested walk.
 
-use std::cell::RefCell;
+use alloc::vec::Vec;
+use core::cell::RefCell;
 
 use crate::{Observer, Reference};
 

@@ -1,7 +1,8 @@
 //! Memory traces (page-granular watchpoints) under nested paging.
 
-use std::cell::RefCell;
-use std::ops::Range;
+use alloc::vec::Vec;
+use core::cell::RefCell;
+use core::ops::Range;
 
 use super::{Mapping, Purpose, StageAccess, StageFault, Structures};
 use crate::shadow::Trace;

@@ -282,7 +282,7 @@ impl<S: super::ShadowSink> Shadow<S> {
         Ok(())
     }
 
-    fn mapped_frames(&self, id: EntryId) -> std::ops::Range<u32> {
+    fn mapped_frames(&self, id: EntryId) -> core::ops::Range<u32> {
         let target = self.store.target(id);
         match self.store.table(id.table()).role.level {
             1 => target..target + 1,
@@ -343,7 +343,8 @@ impl<S: super::ShadowSink> Shadow<S> {
         let matches_registers = current_root.is_none_or(|root| root.table != id.table())
             || self.references_table(
                 entry,
-                GuestLayout::from_context(guest.context).pdpte_target(role, id.index()),
+                GuestLayout::from_context(guest.context)
+                    .and_then(|layout| layout.pdpte_target(role, id.index())),
             );
         let child = self.store.table(entry.child()).role;
         !entry.is_page(role.level)
@@ -359,7 +360,9 @@ impl<S: super::ShadowSink> Shadow<S> {
         id: EntryId,
         role: Role,
     ) -> bool {
-        let layout = GuestLayout::from_context(guest.context);
+        let Some(layout) = GuestLayout::from_context(guest.context) else {
+            return false;
+        };
         let Ok(guest_entry) = layout.load(guest.memory, id, role) else {
             return false;
         };

@@ -1,5 +1,8 @@
 //! The shadow paging engine, which processes one event at a time.
 
+use alloc::vec;
+use alloc::vec::Vec;
+
 use super::entry::ShadowEntry;
 use super::layout::{GuestLayout, Target};
 use super::path::Path;
@@ -36,6 +39,8 @@ pub enum Resolution<E> {
     Filled,
     /// The fault must be delivered to the guest.
     GuestFault(PageFault),
+    /// See [`WalkError::NonCanonical`].
+    NonCanonical,
     /// The instruction must be emulated. Call [`Shadow::entry_written`] after a write.
     Emulate {
         /// Address of the access.
@@ -72,6 +77,8 @@ pub enum Cause {
     WriteProtectOff,
     /// A guest page table lies beyond [`Config::frames`], where the engine cannot write-protect it.
     TableOutside,
+    /// The guest's paging is off, or it uses PAE paging and its PDPTEs are not latched.
+    Unshadowed,
 }
 
 /// The result of handling a CR3 load.
@@ -81,9 +88,9 @@ pub enum Switch {
     Hit,
     /// The root was not cached, so a new shadow root was set up.
     Miss,
-    /// The guest's root table lies beyond [`Config::frames`] and cannot be shadowed. Every access
-    /// must be emulated until the next CR3 load. The sink is not given a new root, and must stop
-    /// using the previous root.
+    /// The guest cannot be shadowed, for the reason of [`Cause::TableOutside`] or
+    /// [`Cause::Unshadowed`]. Every access must be emulated until the next CR3 load. The sink is
+    /// not given a new root, and must stop using the previous root.
     Outside,
 }
 
@@ -115,39 +122,7 @@ pub struct Lookup {
 /// [`reset`](Self::reset) when the guest turns paging off. Report any other change to CR0, CR4 or
 /// `IA32_EFER` as a CR3 load.
 ///
-/// ```
-/// use guest_paging::shadow::{HostPage, Config, Guest, MachineMap, Resolution, Shadow};
-/// use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-/// use guest_paging::x86::{Access, AccessKind, Context, Privilege, Processor, Registers, Vendor};
-/// use guest_paging::{Gpa, Gva, Hpa, PinnedMemory};
-///
-/// // Guest memory starts at host address 1 GiB.
-/// struct Offset;
-/// impl MachineMap for Offset {
-///     fn block(&self, gpa: Gpa) -> Option<HostPage> {
-///         let frame = Hpa(0x4000_0000 + (gpa.0 & !0xfff));
-///         Some(HostPage { frame, large: false, writable: true })
-///     }
-/// }
-///
-/// // The guest identity-maps its first GiB.
-/// let ram = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 512 * 4096)])?;
-/// ram.write_obj(0x2007_u64, GuestAddress(0x1000))?;
-/// ram.write_obj(0x87_u64, GuestAddress(0x2000))?;
-/// let context = Context::new(
-///     &Processor { vendor: Vendor::Intel, maxphyaddr: 48, gib_pages: true, pse36: true },
-///     &Registers { cr0: 0x8001_0001, cr3: 0x1000, cr4: 0x20, efer: 0xd00, ..Default::default() },
-/// );
-/// let guest = Guest { memory: &PinnedMemory::new(&ram)?, map: &Offset, context: &context };
-///
-/// let mut shadow = Shadow::new(Config::new(512, 64), ());
-/// shadow.switch_root(guest, 0, true); // The guest loads CR3.
-/// assert!(shadow.lookup(Gva(0x5678)).is_none());
-/// let read = Access::new(AccessKind::Read, Privilege::User);
-/// assert_eq!(shadow.fault(guest, Gva(0x5678), read), Resolution::Filled);
-/// assert_eq!(shadow.lookup(Gva(0x5678)).unwrap().hpa, Hpa(0x4000_5678));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// Step 6 of the crate's guide has an example.
 #[derive(Clone, Debug)]
 pub struct Shadow<S> {
     pub(super) store: Store,
@@ -243,20 +218,20 @@ impl<S: ShadowSink> Shadow<S> {
     ///
     /// # Panics
     ///
-    /// Panics if the guest's paging is off, if CR3 changed without a call to `switch_root`, or if a
-    /// PAE guest's PDPTEs are not latched.
+    /// Panics if CR3 changed without a call to `switch_root`.
     pub fn fault<M: TableMemory, P: MachineMap>(
         &mut self,
         guest: Guest<'_, M, P>,
         gva: Gva,
         access: Access,
     ) -> Resolution<M::Error> {
-        let gva = GuestLayout::from_context(guest.context).linear(gva);
+        let gva = GuestLayout::from_context(guest.context).map_or(gva, |layout| layout.linear(gva));
         let mut path = Path::default();
         let result = x86::walk(guest.memory, guest.context, gva, access, &mut path);
         let resolution = match result {
             Ok(translation) => self.resolve(guest, gva, access, &translation, &path),
             Err(WalkError::Fault(fault)) => Resolution::GuestFault(fault),
+            Err(WalkError::NonCanonical) => Resolution::NonCanonical,
             Err(WalkError::Table { level, at, source }) => {
                 Resolution::Unreachable { level, at, source }
             }
@@ -277,10 +252,6 @@ impl<S: ShadowSink> Shadow<S> {
     ///
     /// All shadow tables are dropped if the guest's entries must now be interpreted differently.
     /// Changing the paging mode, CR4.PSE, CR4.PKE, CR4.PKS or EFER.NXE can cause this.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the guest's paging is off, or the PDPTEs of PAE paging are not latched.
     pub fn switch_root<M: TableMemory, P: MachineMap>(
         &mut self,
         guest: Guest<'_, M, P>,
@@ -298,9 +269,10 @@ impl<S: ShadowSink> Shadow<S> {
         if self.is_step_enabled(Step::ResyncOnSwitch) {
             self.resync_all(guest);
         }
-        let switch = match self.gfn(guest.context.root()) {
-            Some(gfn) => self.load_root(guest, gfn, pcid, flush),
-            None => {
+        let layout = GuestLayout::from_context(guest.context);
+        let switch = match (layout, self.gfn(guest.context.root())) {
+            (Some(layout), Some(gfn)) => self.load_root(guest, layout, gfn, pcid, flush),
+            _ => {
                 self.current = None;
                 Switch::Outside
             }
@@ -313,10 +285,13 @@ impl<S: ShadowSink> Shadow<S> {
         switch
     }
 
-    /// Handles INVLPG.
+    /// Handles INVLPG, which does nothing for an address that is not canonical.
     pub fn invlpg<M: TableMemory, P: MachineMap>(&mut self, guest: Guest<'_, M, P>, gva: Gva) {
         self.counters.exits_invalidate += 1;
-        let gva = GuestLayout::from_context(guest.context).linear(gva);
+        if !guest.context.is_canonical(gva) {
+            return;
+        }
+        let gva = GuestLayout::from_context(guest.context).map_or(gva, |layout| layout.linear(gva));
         self.resync_page(guest, gva);
         self.queue_flush(Flush::Range {
             base: Gva(gva.0 & !0xfff),
@@ -403,7 +378,7 @@ impl<S: ShadowSink> Shadow<S> {
         let counters = &mut self.counters;
         *match resolution {
             Resolution::Filled => &mut counters.exits_filled,
-            Resolution::GuestFault(_) => &mut counters.exits_guest_fault,
+            Resolution::GuestFault(_) | Resolution::NonCanonical => &mut counters.exits_guest_fault,
             Resolution::Emulate { cause, .. } => match cause {
                 Cause::GuestTable => &mut counters.exits_table_write,
                 Cause::Trace => &mut counters.exits_trace,
@@ -434,11 +409,11 @@ impl<S: ShadowSink> Shadow<S> {
     fn load_root<M: TableMemory, P: MachineMap>(
         &mut self,
         guest: Guest<'_, M, P>,
+        layout: GuestLayout,
         gfn: u32,
         pcid: u16,
         flush: bool,
     ) -> Switch {
-        let layout = GuestLayout::from_context(guest.context);
         let role = layout.root(gfn, guest.context.root());
         let same = |root: &Root| root.pcid == pcid && self.store.table(root.table).role == role;
         let cached = self
@@ -567,7 +542,11 @@ impl<S: ShadowSink> Shadow<S> {
     /// accumulated permissions. The entry is either a leaf or not present.
     fn find_leaf(&self, gva: Gva) -> Option<(EntryId, ShadowEntry)> {
         let mut table = self.roots[self.current?].expect("the root in force").table;
-        let long = self.store.table(table).role.is_guest();
+        let root = self.store.table(table).role;
+        let long = root.is_guest();
+        if long && !x86::is_sign_extended(gva, shift(root.level + 1)) {
+            return None;
+        }
         let gva = if long { gva } else { Gva(gva.0 & 0xffff_ffff) };
         let mut denied = 0;
         loop {

@@ -1,6 +1,6 @@
 //! Shadow page-table entries.
 
-use std::fmt;
+use core::fmt;
 
 use super::store::TableId;
 use crate::address::Hpa;

@@ -31,8 +31,8 @@ impl<S: ShadowSink> Shadow<S> {
         translation: &Translation,
         path: &Path,
     ) -> Result<(), Cause> {
+        let layout = GuestLayout::from_context(guest.context).ok_or(Cause::Unshadowed)?;
         let root = self.root_for(guest)?;
-        let layout = GuestLayout::from_context(guest.context);
         let (top, leaf) = (layout.top_level(), path.leaf_level());
         if (leaf..=top).any(|level| self.gfn(path.table(level)).is_none()) {
             return Err(Cause::TableOutside);

@@ -7,7 +7,7 @@
 //! and a page directory needs four. KVM calls these parts *quadrants*. Each guest PDE becomes two
 //! shadow PDEs, and the shadow root has no counterpart in the guest.
 
-use std::ops::Range;
+use core::ops::Range;
 
 use super::store::{ENTRIES, EntryId, Kind, Role};
 use crate::x86::spec::{ADDRESS, ADDRESS_4M, ADDRESS_4M_HIGH, ADDRESS_32, PAGE_SIZE, PRESENT};
@@ -32,19 +32,18 @@ pub(super) enum Target {
 }
 
 impl GuestLayout {
-    pub(super) fn from_context(context: &Context) -> Self {
-        match (context.mode(), *context.pdptes()) {
+    /// Returns `None` if the guest cannot be shadowed, because its paging is off or its PDPTEs are
+    /// not latched.
+    pub(super) fn from_context(context: &Context) -> Option<Self> {
+        Some(match (context.mode(), *context.pdptes()) {
             (PagingMode::FourLevel, _) => Self::Long { levels: 4 },
             (PagingMode::FiveLevel, _) => Self::Long { levels: 5 },
             (PagingMode::Legacy, _) => Self::Legacy {
                 large_pages: context.page_size_extensions(),
             },
             (PagingMode::Pae, Pdptes::Latched(pdptes)) => Self::Pae { pdptes },
-            (PagingMode::Pae, Pdptes::Memory) => {
-                panic!("a guest in PAE paging under a shadow has its PDPTEs latched")
-            }
-            (PagingMode::Off, _) => panic!("a guest without paging is not shadowed"),
-        }
+            (PagingMode::Pae, Pdptes::Memory) | (PagingMode::Off, _) => return None,
+        })
     }
 
     /// Returns the highest level whose entries lie in guest memory.

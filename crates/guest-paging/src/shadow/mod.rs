@@ -10,7 +10,7 @@
 //! it without trapping. A *root* is the table that CR3 points to. A large page is *splintered* if
 //! it is mapped with smaller pages.
 //!
-//! A *trace* is a watchpoint on a guest page. Start with [`Shadow`], which has an example.
+//! A *trace* is a watchpoint on a guest page. Start with [`Shadow`].
 
 mod checker;
 mod engine;

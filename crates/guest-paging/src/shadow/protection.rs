@@ -1,6 +1,6 @@
 //! Write protection of guest page tables, and traces (watchpoints) on guest frames.
 
-use std::ops::Range;
+use core::ops::Range;
 
 use super::engine::{Cause, Shadow, Step};
 use super::policy::SyncPolicy;

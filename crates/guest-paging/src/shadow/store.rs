@@ -3,6 +3,9 @@
 //! All arrays are allocated up front. Each present entry is linked into the reverse-map list of its
 //! target: a 4 KiB frame, a 2 MiB region or a child table.
 
+use alloc::vec;
+use alloc::vec::Vec;
+
 use super::entry::ShadowEntry;
 
 /// A shadow table's number, less than [`Config::tables_max`](super::Config::tables_max).
@@ -229,7 +232,7 @@ impl Store {
     pub(super) fn insert(&mut self, id: EntryId, entry: ShadowEntry, target: u32) {
         debug_assert!(!self.entry(id).is_present() && entry.is_present());
         self.entries[id.at()] = entry;
-        let head = std::mem::replace(self.head(id, entry, target), id.0);
+        let head = core::mem::replace(self.head(id, entry, target), id.0);
         self.links[id.at()] = Link {
             next: head,
             prev: NONE,
@@ -243,7 +246,7 @@ impl Store {
 
     /// Clears a present entry, and removes it from its list.
     pub(super) fn remove(&mut self, id: EntryId) -> ShadowEntry {
-        let entry = std::mem::take(&mut self.entries[id.at()]);
+        let entry = core::mem::take(&mut self.entries[id.at()]);
         let Link { next, prev, target } = self.links[id.at()];
         if prev == NONE {
             *self.head(id, entry, target) = next;
@@ -267,7 +270,7 @@ impl Store {
 
     /// Iterates over the reverse-map list that starts at `head`.
     pub(super) fn list(&self, head: u32) -> impl Iterator<Item = EntryId> + '_ {
-        std::iter::successors(non_null(head), |&id| non_null(self.links[id as usize].next))
+        core::iter::successors(non_null(head), |&id| non_null(self.links[id as usize].next))
             .map(EntryId)
     }
 
@@ -286,7 +289,7 @@ impl Store {
     /// Iterates over the shadow tables for a guest frame. There is at most one table per role.
     pub(super) fn tables_for_frame(&self, gfn: u32) -> impl Iterator<Item = TableId> + '_ {
         let first = non_null(self.frame(gfn).tables);
-        std::iter::successors(first, |&id| {
+        core::iter::successors(first, |&id| {
             non_null(self.tables[id as usize].next_for_frame)
         })
         .map(TableId)
@@ -306,7 +309,7 @@ impl Store {
     /// Allocates an empty table. The caller must ensure that a free table is available.
     pub(super) fn create(&mut self, role: Role) -> TableId {
         let id = self.free.pop().expect("room was made before");
-        let first = std::mem::replace(&mut self.frame_mut(role.gfn).tables, id.0);
+        let first = core::mem::replace(&mut self.frame_mut(role.gfn).tables, id.0);
         *self.table_mut(id) = Table {
             role,
             live: true,

@@ -59,10 +59,9 @@ impl<S: ShadowSink> Shadow<S> {
             *slot = Some((id, self.store.table(id).role));
         }
         for (table, role) in tables.into_iter().flatten() {
-            // Keep this call inside the loop. It panics if paging is off, and DMA can still write
-            // to memory then. The loop does not run in that case, because there are no shadow
-            // tables.
-            let layout = GuestLayout::from_context(guest.context);
+            let Some(layout) = GuestLayout::from_context(guest.context) else {
+                break;
+            };
             let updates_before = self.counters.updates;
             let mut entries = layout.entries(role, offset, offset + size - 1);
             if !self.is_step_enabled(Step::FollowBothHalves) {
@@ -137,7 +136,9 @@ impl<S: ShadowSink> Shadow<S> {
         }
         let role = self.store.table(id.table()).role;
         let level = role.level;
-        let layout = GuestLayout::from_context(guest.context);
+        let Some(layout) = GuestLayout::from_context(guest.context) else {
+            return;
+        };
         // An unreadable guest entry is treated as not present.
         let entry = layout.load(guest.memory, id, role).unwrap_or(0);
         let shadow = match layout.target(level, id.index(), entry) {

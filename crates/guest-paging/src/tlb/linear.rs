@@ -1,5 +1,8 @@
 //! A TLB of linear addresses, with paging-structure caches.
 
+use alloc::vec;
+use alloc::vec::Vec;
+
 use super::paging_structure::PagingStructureCaches;
 use super::tag::{Invept, Invpcid, Invvpid, Tag};
 use crate::x86::long_mode::deny;
@@ -118,6 +121,10 @@ impl Tlb {
     ) -> Result<Translation, WalkError<PageFault, M::Error>> {
         if context.mode() == PagingMode::Off {
             return x86::walk(memory, context, gva, access, observer);
+        }
+        // The paging-structure caches compare only the bits that index tables.
+        if !context.is_canonical(gva) {
+            return Err(WalkError::NonCanonical);
         }
         if let Some(hit) = self.lookup(tag, gva) {
             // A write through a clean entry must walk again to set the dirty flag.
@@ -314,7 +321,7 @@ impl Tlb {
         });
     }
 
-    fn set_range(&self, page: u64, size: PageSize) -> std::ops::Range<usize> {
+    fn set_range(&self, page: u64, size: PageSize) -> core::ops::Range<usize> {
         let number = usize::try_from(page >> size as u8).unwrap_or(0);
         let set = number & (self.size.sets - 1);
         set * self.size.ways..(set + 1) * self.size.ways

@@ -1,5 +1,8 @@
 //! Paging-structure caches (SDM 4.10.3), which let walks begin below the root.
 
+use alloc::vec;
+use alloc::vec::Vec;
+
 use super::tag::Tag;
 use crate::walk::Start;
 use crate::{Gpa, Gva};

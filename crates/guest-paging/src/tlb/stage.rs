@@ -1,6 +1,8 @@
 //! A TLB for guest physical addresses.
 
-use std::cell::{Cell, RefCell};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::cell::{Cell, RefCell};
 
 use crate::nested::{Mapping, Purpose, StageAccess, StageFault, Structures};
 use crate::{Gpa, Observer, TableMemory, WalkError};

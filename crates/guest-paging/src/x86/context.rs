@@ -2,7 +2,7 @@
 
 use super::access::Access;
 use super::fault::{ErrorCode, PageFault};
-use super::permission::{KeyRights, Permissions};
+use super::permission::{KeyRights, Pattern, Permissions};
 use super::spec::{
     ACCESSED, ADDRESS, CR0_PG, CR4_LA57, CR4_PAE, CR4_PGE, CR4_PKE, CR4_PKS, CR4_PSE, CR4_SMEP,
     EFER_LMA, EFER_NXE, GLOBAL, KEY_SHIFT, NO_EXECUTE, PAGE_SIZE, PERMISSIVE_FLAGS, PRESENT,
@@ -112,6 +112,8 @@ pub enum PagingMode {
 #[derive(Clone, Debug)]
 pub struct Context {
     mode: PagingMode,
+    /// The number of canonical addresses in 4-level paging, and 0 in every other mode.
+    four_level_addresses: u64,
     root: Gpa,
     pdptes: Pdptes,
     /// Masks of the present bit and the reserved bits, indexed by level and then by the
@@ -120,8 +122,6 @@ pub struct Context {
     validity_masks: [[u64; 2]; MASK_LEVELS],
     /// The validity mask for a PAE PDPTE, in which R/W and U/S are reserved.
     pdpte_validity_mask: u64,
-    /// Like `validity_masks`, but these masks also require the accessed flag.
-    accessed_masks: [[u64; 2]; MASK_LEVELS],
     permissions: Permissions,
     key_rights: KeyRights,
     /// Mask for protection keys: 15 if they are enabled, otherwise 0.
@@ -160,15 +160,20 @@ impl Context {
         attribute_mask.set(Attributes::GLOBAL, cr4 & CR4_PGE != 0);
         let key_rights = mode.key_rights(cr4, registers.pkru, registers.pkrs);
         let validity_masks = validity_masks(processor, mode, cr4, efer);
+        let usable = Pattern {
+            // Level 4 reserves the page-size bit, and all that a table of another level reserves.
+            table_mask: validity_masks[4][0] | ACCESSED,
+            leaf_mask: validity_masks[1][0] | ACCESSED,
+            leaf_value: PERMISSIVE_FLAGS,
+        };
         let mut context = Self {
             mode,
+            four_level_addresses: u64::from(mode == PagingMode::FourLevel) << 48,
             root: Gpa(0),
             pdptes: registers.pdptes,
             validity_masks,
             pdpte_validity_mask: pdpte_reserved(processor) | PRESENT,
-            accessed_masks: validity_masks
-                .map(|by_page_size| by_page_size.map(|bits| bits | ACCESSED)),
-            permissions: Permissions::new(cr0, cr4, key_rights),
+            permissions: Permissions::new(cr0, cr4, key_rights, usable),
             key_rights,
             key_mask: if keys { 15 } else { 0 },
             attribute_mask,
@@ -206,6 +211,23 @@ impl Context {
         self.mode
     }
 
+    /// Returns whether `gva` is canonical: its unused high bits equal its highest used bit. Outside
+    /// 4-level and 5-level paging, every address is.
+    #[inline]
+    pub fn is_canonical(&self, gva: Gva) -> bool {
+        match self.mode {
+            PagingMode::FourLevel => is_sign_extended(gva, 48),
+            PagingMode::FiveLevel => is_sign_extended(gva, 57),
+            PagingMode::Off | PagingMode::Legacy | PagingMode::Pae => true,
+        }
+    }
+
+    /// Checks the mode and the address with one comparison.
+    #[inline(always)]
+    pub(super) fn is_canonical_in_four_levels(&self, gva: Gva) -> bool {
+        gva.0.wrapping_add(1 << 47) < self.four_level_addresses
+    }
+
     /// Returns whether an existing translation permits the access. Use this to check a TLB hit.
     ///
     /// Checks only permissions and keys, not [`Attributes::DIRTY`].
@@ -230,6 +252,18 @@ impl Context {
         (entry ^ PERMISSIVE_FLAGS) & select_mask(&self.validity_masks, level, entry) == 0
     }
 
+    /// Returns the pattern of the entries that need no more checks for `access` in long mode.
+    #[inline(always)]
+    pub(super) fn pattern(&self, set_flags: bool, access: Access) -> Pattern {
+        let mut pattern = self.permissions.pattern(access);
+        if !set_flags {
+            pattern.table_mask &= !ACCESSED;
+            pattern.leaf_mask &= !ACCESSED;
+            pattern.leaf_value &= !ACCESSED;
+        }
+        pattern
+    }
+
     /// Returns whether a PDPTE of PAE paging is present and has no reserved bit set.
     pub(super) fn is_valid_pdpte(&self, entry: u64) -> bool {
         (entry ^ PRESENT) & self.pdpte_validity_mask == 0
@@ -244,12 +278,6 @@ impl Context {
         }
     }
 
-    /// Makes walks accept PAE PDPTEs that have the accessed bit (bit 5) set, although the bit is
-    /// reserved there.
-    pub(super) fn accept_accessed_pdptes(&mut self) {
-        self.pdpte_validity_mask &= !ACCESSED;
-    }
-
     /// Returns whether the write-disable bit of the page's protection key is set.
     pub(crate) fn key_disables_writes(&self, translation: &Translation) -> bool {
         let user_page = translation.attributes.contains(Attributes::USER);
@@ -259,7 +287,8 @@ impl Context {
     /// Returns whether `entry` is valid and marked as accessed, in a single test.
     #[inline(always)]
     pub(crate) fn is_valid_and_accessed(&self, level: u8, entry: u64) -> bool {
-        (entry ^ PERMISSIVE_FLAGS) & select_mask(&self.accessed_masks, level, entry) == 0
+        (entry ^ PERMISSIVE_FLAGS) & (select_mask(&self.validity_masks, level, entry) | ACCESSED)
+            == 0
     }
 
     /// Returns whether the low bits of `attributes` and the protection key permit the access.
@@ -322,7 +351,7 @@ impl Context {
 }
 
 impl PagingMode {
-    fn new(cr0: u64, cr4: u64, efer: u64) -> Self {
+    pub(super) fn new(cr0: u64, cr4: u64, efer: u64) -> Self {
         if cr0 & CR0_PG == 0 {
             Self::Off
         } else if cr4 & CR4_PAE == 0 {
@@ -349,7 +378,7 @@ impl PagingMode {
     }
 
     /// Returns the address bits of CR3 (SDM tables 4-3, 4-7 and 4-12).
-    fn cr3_address(self) -> u64 {
+    pub(crate) fn cr3_address(self) -> u64 {
         match self {
             Self::Off => 0,
             Self::Legacy => bits(12, 31),
@@ -359,16 +388,21 @@ impl PagingMode {
     }
 }
 
+/// Returns whether `gva` is the sign extension of its low `width` bits.
+#[inline(always)]
+pub(crate) fn is_sign_extended(gva: Gva, width: u32) -> bool {
+    gva.0.wrapping_add(1 << (width - 1)) >> width == 0
+}
+
 #[inline(always)]
 fn select_mask(table: &[[u64; 2]; MASK_LEVELS], level: u8, entry: u64) -> u64 {
     // In a PTE, bit 7 is PAT instead of the page-size bit.
     let page_size = level != 1 && entry & PAGE_SIZE != 0;
-    table[usize::from(level) % MASK_LEVELS][usize::from(page_size)]
+    table[usize::from(level)][usize::from(page_size)]
 }
 
-/// Length of the mask arrays, which are indexed by level. It is rounded up to a power of two so
-/// that a cheap modulo replaces the bounds check.
-const MASK_LEVELS: usize = 8;
+/// Length of the mask array, which is indexed by level.
+const MASK_LEVELS: usize = 6;
 
 /// Computes the mask of the present bit and the reserved bits for each level and page size (SDM 4.3
 /// to 4.5).

@@ -1,6 +1,6 @@
 //! The page fault delivered to the guest.
 
-use std::fmt;
+use core::fmt;
 
 use super::access::{Access, AccessKind};
 use crate::Gva;

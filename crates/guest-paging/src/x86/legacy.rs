@@ -31,7 +31,7 @@ impl Format for Legacy {
         Ok((2, context.root()))
     }
 
-    fn offset(input: u64, level: u8) -> u64 {
+    fn offset(_: &Context, input: u64, level: u8) -> u64 {
         input >> (10 * level) & (1023 << 2)
     }
 
@@ -53,7 +53,7 @@ impl Format for Legacy {
         level == 1 || u64::from(entry) & PAGE_SIZE != 0 && context.page_size_extensions()
     }
 
-    fn table(entry: u32) -> Gpa {
+    fn table(_: &Context, entry: u32) -> Gpa {
         Gpa(u64::from(entry & ADDRESS_32))
     }
 
@@ -80,7 +80,7 @@ impl Format for Legacy {
         entry | ACCESSED as u32
     }
 
-    fn mark_leaf(leaf: u32, access: Access) -> u32 {
+    fn mark_leaf(_: &Context, leaf: u32, access: Access) -> u32 {
         match access.kind {
             AccessKind::Write => leaf | (ACCESSED | DIRTY) as u32,
             AccessKind::Read | AccessKind::Fetch => leaf | ACCESSED as u32,

@@ -26,17 +26,46 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
 
     #[inline(always)]
     fn root(context: &Context, _: u64, _: Access) -> Result<(u8, Gpa), PageFault> {
-        Ok((LEVELS, context.root()))
+        // The mask changes nothing, but it spares the memory's bounds check a test for overflow.
+        Ok((LEVELS, table64::table(context.root().0)))
     }
 
     #[inline(always)]
-    fn offset(input: u64, level: u8) -> u64 {
+    fn offset(_: &Context, input: u64, level: u8) -> u64 {
         table64::offset(input, level)
     }
 
     #[inline(always)]
     fn is_usable(context: &Context, set_flags: bool, level: u8, entry: u64) -> bool {
         is_usable(context, set_flags, level, entry)
+    }
+
+    #[inline(always)]
+    fn is_fast_path_table(
+        context: &Context,
+        set_flags: bool,
+        _: u8,
+        entry: u64,
+        access: Access,
+    ) -> bool {
+        (entry ^ PERMISSIVE_FLAGS) & context.pattern(set_flags, access).table_mask == 0
+    }
+
+    /// The tables above have granted what the access needs, so only the leaf matters.
+    #[inline(always)]
+    fn ends_fast_path(
+        context: &Context,
+        set_flags: bool,
+        level: u8,
+        _: u64,
+        leaf: u64,
+        access: Access,
+    ) -> bool {
+        let pattern = context.pattern(set_flags, access);
+        let must_become_dirty = set_flags && access.kind == AccessKind::Write && leaf & DIRTY == 0;
+        leaf & pattern.leaf_mask == pattern.leaf_value
+            && !must_become_dirty
+            && (level == 1 || context.is_valid(level, leaf))
     }
 
     fn invalid_entry_fault(
@@ -55,7 +84,7 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
     }
 
     #[inline(always)]
-    fn table(entry: u64) -> Gpa {
+    fn table(_: &Context, entry: u64) -> Gpa {
         table64::table(entry)
     }
 
@@ -90,7 +119,7 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
     }
 
     #[inline(always)]
-    fn mark_leaf(leaf: u64, access: Access) -> u64 {
+    fn mark_leaf(_: &Context, leaf: u64, access: Access) -> u64 {
         mark_leaf(leaf, access)
     }
 

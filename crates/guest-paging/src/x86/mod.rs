@@ -4,22 +4,20 @@
 
 mod access;
 mod context;
+mod control_registers;
 mod fault;
 mod legacy;
 pub(crate) mod long_mode;
-mod mappings;
 mod pae;
 mod permission;
 pub mod spec;
-mod translate;
 mod translation;
 
 pub use access::{Access, AccessKind, Privilege};
-pub(crate) use context::EntryFormat;
 pub use context::{Context, PagingMode, Pdptes, Processor, Registers, Vendor};
+pub(crate) use context::{EntryFormat, is_sign_extended};
+pub use control_registers::{ControlRegisters, Efer};
 pub use fault::{ErrorCode, PageFault};
-pub use mappings::{Mapping, distinct_mappings, mappings};
-pub use translate::translate;
 pub use translation::{Attributes, PageSize, Translation};
 
 use crate::walk as generic;
@@ -35,8 +33,8 @@ use pae::Pae;
 /// faults. The leaf's accessed and dirty flags are only set once the permission check has passed
 /// (SDM 4.8, and the footnote to #PF in 6.15).
 ///
-/// In 4-level and 5-level paging, the caller must check that the address is canonical, and raise
-/// #GP or #SS if it is not. In all other modes, only the low 32 bits of the address are used.
+/// In 4-level and 5-level paging, an address that is not canonical fails before any entry is read.
+/// In the other modes, addresses wrap around at 4 GiB.
 impl Paging for Context {
     type Input = Gva;
     type Access = Access;
@@ -53,10 +51,12 @@ impl Paging for Context {
         access: Access,
         observer: &mut O,
     ) -> Result<Translation, WalkError<PageFault, M::Error>> {
-        if self.mode() == PagingMode::FourLevel {
+        if self.is_canonical_in_four_levels(gva) {
             generic::walk::<LongMode<4>, M, O, SET_FLAGS>(memory, self, gva.0, access, observer)
+        } else if self.is_canonical(gva) {
+            walk_in_other_mode::<M::Error, SET_FLAGS>(memory, self, gva.0, access, observer)
         } else {
-            walk_in_other_mode::<M::Error, SET_FLAGS>(memory, self, gva, access, observer)
+            Err(WalkError::NonCanonical)
         }
     }
 
@@ -69,8 +69,42 @@ impl Paging for Context {
         gva: Gva,
         access: Access,
     ) -> Option<Translation> {
-        if self.mode() == PagingMode::FourLevel {
+        if self.is_canonical_in_four_levels(gva) {
             generic::walk_fast::<LongMode<4>, M, SET_FLAGS>(memory, hint, self, gva.0, access)
+        } else {
+            None
+        }
+    }
+}
+
+/// Nested page tables translate physical addresses, which have no canonical form. These methods
+/// ignore the bits that index no table.
+impl Context {
+    #[inline(always)]
+    pub(crate) fn walk_low_bits<M: TableMemory, O: Observer, const SET_FLAGS: bool>(
+        &self,
+        memory: &M,
+        input: u64,
+        access: Access,
+        observer: &mut O,
+    ) -> Result<Translation, WalkError<PageFault, M::Error>> {
+        if self.mode() == PagingMode::FourLevel {
+            generic::walk::<LongMode<4>, M, O, SET_FLAGS>(memory, self, input, access, observer)
+        } else {
+            walk_in_other_mode::<M::Error, SET_FLAGS>(memory, self, input, access, observer)
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn glance_low_bits<M: TableMemory, const SET_FLAGS: bool>(
+        &self,
+        memory: &M,
+        hint: RegionHint,
+        input: u64,
+        access: Access,
+    ) -> Option<Translation> {
+        if self.mode() == PagingMode::FourLevel {
+            generic::walk_fast::<LongMode<4>, M, SET_FLAGS>(memory, hint, self, input, access)
         } else {
             None
         }
@@ -97,11 +131,12 @@ pub(crate) fn walk_from<M: TableMemory, O: Observer>(
 fn walk_in_other_mode<E, const SET_FLAGS: bool>(
     memory: &dyn TableMemory<Error = E>,
     context: &Context,
-    gva: Gva,
+    gva: u64,
     access: Access,
     mut observer: &mut dyn Observer,
 ) -> Result<Translation, WalkError<PageFault, E>> {
-    let (gva, memory, observer) = (gva.0, &memory, &mut observer);
+    let memory = &memory;
+    let observer = &mut observer;
     match context.mode() {
         PagingMode::Off => Ok(Translation::identity(gva)),
         PagingMode::Legacy => {

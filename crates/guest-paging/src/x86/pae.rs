@@ -78,13 +78,13 @@ impl Format for Pae {
                 let pdpte = pdptes[(input >> 30 & 3) as usize];
                 match Self::invalid_entry_fault(context, input, PDPTE, pdpte, access) {
                     Some(fault) => Err(fault),
-                    None => Ok((PDPTE - 1, Self::table(pdpte))),
+                    None => Ok((PDPTE - 1, table64::table(pdpte))),
                 }
             }
         }
     }
 
-    fn offset(input: u64, level: u8) -> u64 {
+    fn offset(_: &Context, input: u64, level: u8) -> u64 {
         table64::offset(input & 0xffff_ffff, level)
     }
 
@@ -115,7 +115,7 @@ impl Format for Pae {
         table64::is_leaf(level, entry)
     }
 
-    fn table(entry: u64) -> Gpa {
+    fn table(_: &Context, entry: u64) -> Gpa {
         table64::table(entry)
     }
 
@@ -147,7 +147,7 @@ impl Format for Pae {
         entry | ACCESSED
     }
 
-    fn mark_leaf(leaf: u64, access: Access) -> u64 {
+    fn mark_leaf(_: &Context, leaf: u64, access: Access) -> u64 {
         mark_leaf(leaf, access)
     }
 

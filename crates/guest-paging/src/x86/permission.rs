@@ -1,7 +1,7 @@
 //! Access permissions (SDM 4.6), precomputed for every case when the control registers are set.
 
 use super::access::{ACCESS_INDEX_COUNT, Access, AccessKind, Privilege};
-use super::spec::{CR0_WP, CR4_SMAP, CR4_SMEP};
+use super::spec::{CR0_WP, CR4_SMAP, CR4_SMEP, KEY_SHIFT, NO_EXECUTE, PRESENT, USER, WRITE};
 use super::translation::Attributes;
 
 /// Lookup tables that say whether a page's permissions or protection key deny an access.
@@ -12,8 +12,63 @@ pub(super) struct Permissions {
     denied: [[u16; RIGHTS_COUNT]; ACCESS_INDEX_COUNT],
     /// For each [`Access::index`], a bitmap of the permission combinations that deny the access.
     denied_by_rights: [u16; ACCESS_INDEX_COUNT],
+    /// For each [`Access::index`], the entries that the fast path accepts.
+    patterns: [Pattern; ACCESS_INDEX_COUNT],
+    /// What all patterns require, regardless of the access.
+    usable: Pattern,
     /// Whether CR0.WP is set.
     write_protect: bool,
+}
+
+/// The bits that the fast path of long mode compares, so that one test shows an entry to be valid,
+/// accessed and sufficient for an access. An entry that fails may still permit the access.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pattern {
+    /// The bits in which an entry that references a table must equal `PERMISSIVE_FLAGS`.
+    pub(super) table_mask: u64,
+    /// The bits in which a leaf must equal `leaf_value`.
+    pub(super) leaf_mask: u64,
+    pub(super) leaf_value: u64,
+}
+
+impl Pattern {
+    /// Its value has a bit that its mask lacks, so no leaf matches.
+    const NO_LEAF: Self = Self {
+        table_mask: !0,
+        leaf_mask: 0,
+        leaf_value: PRESENT,
+    };
+
+    /// Adds the rights that an access needs under key 0. `denied` is its row of
+    /// [`Permissions::denied`]. Each right is needed, forbidden or irrelevant by itself, so it is
+    /// enough to withdraw one at a time. Returns `None` if key 0 denies the access to every page.
+    fn with_rights(mut self, denied: &[u16; RIGHTS_COUNT]) -> Option<Self> {
+        let permits = |rights: Attributes| denied[rights_index(rights.bits())] & 1 == 0;
+        let supervisor_page = Attributes::EXECUTE | Attributes::WRITE;
+        let user_page = supervisor_page | Attributes::USER;
+        let mut needed = 0;
+        let mut page = user_page;
+        match (permits(user_page), permits(supervisor_page)) {
+            (true, true) => {}
+            (true, false) => needed = USER,
+            (false, true) => {
+                page = supervisor_page;
+                self.leaf_mask |= USER;
+                self.leaf_value &= !USER;
+            }
+            (false, false) => return None,
+        }
+        if !permits(page - Attributes::WRITE) {
+            needed |= WRITE;
+        }
+        if !permits(page - Attributes::EXECUTE) {
+            needed |= NO_EXECUTE;
+        }
+        self.table_mask |= needed;
+        self.leaf_mask |= needed;
+        self.leaf_value &= self.leaf_mask;
+        Some(self)
+    }
 }
 
 /// PKRU and `IA32_PKRS` if they are enabled, otherwise zero.
@@ -35,10 +90,12 @@ impl KeyRights {
 }
 
 impl Permissions {
-    pub(super) fn new(cr0: u64, cr4: u64, keys: KeyRights) -> Self {
+    pub(super) fn new(cr0: u64, cr4: u64, keys: KeyRights, usable: Pattern) -> Self {
         let mut permissions = Self {
             denied: [[0; RIGHTS_COUNT]; ACCESS_INDEX_COUNT],
             denied_by_rights: [0; ACCESS_INDEX_COUNT],
+            patterns: [usable; ACCESS_INDEX_COUNT],
+            usable,
             write_protect: cr0 & CR0_WP != 0,
         };
         for access in Access::ALL {
@@ -51,6 +108,10 @@ impl Permissions {
     }
 
     pub(super) fn set_key_rights(&mut self, keys: KeyRights) {
+        let mut usable = self.usable;
+        if keys != KeyRights::default() {
+            usable.leaf_mask |= 15 << KEY_SHIFT;
+        }
         for access in Access::ALL {
             let user_pages = self.keys_denying(keys.user_pages, access);
             let supervisor_pages = self.keys_denying(keys.supervisor_pages, access);
@@ -64,14 +125,21 @@ impl Permissions {
                     supervisor_pages
                 };
             }
+            let pattern = usable.with_rights(&self.denied[access.index()]);
+            self.patterns[access.index()] = pattern.unwrap_or(Pattern::NO_LEAF);
         }
+    }
+
+    #[inline(always)]
+    pub(super) fn pattern(&self, access: Access) -> Pattern {
+        self.patterns[access.index() % ACCESS_INDEX_COUNT]
     }
 
     /// Returns whether the access faults. `rights` are the low bits of [`Attributes`].
     #[inline(always)]
     pub(super) fn deny(&self, rights: u8, key: u8, access: Access) -> bool {
         let by_rights = &self.denied[access.index() % ACCESS_INDEX_COUNT];
-        by_rights[usize::from(rights) % RIGHTS_COUNT] >> (key % 16) & 1 != 0
+        by_rights[rights_index(rights)] >> (key % 16) & 1 != 0
     }
 
     /// Returns a bitmap of the protection keys that deny `access` according to `key_register` (SDM
@@ -94,8 +162,17 @@ impl Permissions {
     }
 }
 
+/// Returns the combinations of permissions, in the order of [`rights_index`].
 fn all_rights() -> impl Iterator<Item = Attributes> {
-    (0..1 << 4).map(Attributes::from_bits_retain)
+    [0, 1, 4, 5, 8, 9, 12, 13]
+        .into_iter()
+        .map(Attributes::from_bits_retain)
+}
+
+/// Closes the gap that the unused bit 1 of [`Attributes`] leaves, and ignores the flags.
+#[inline(always)]
+fn rights_index(attributes: u8) -> usize {
+    usize::from(attributes).div_ceil(2) % RIGHTS_COUNT
 }
 
 /// Applies the access rules of SDM 4.6.1. There is no need to check EFER.NXE, because XD is
@@ -118,8 +195,8 @@ fn rights_permit(rights: Attributes, access: Access, cr0: u64, cr4: u64) -> bool
     kind_permitted && page_permitted
 }
 
-/// Number of combinations of the permissions in [`Attributes`]; bit 1 is unused.
-const RIGHTS_COUNT: usize = 1 << 4;
+/// Number of combinations of the permissions in [`Attributes`].
+const RIGHTS_COUNT: usize = 8;
 const ALL_KEYS: u16 = u16::MAX;
 // The two bits that PKRU holds for each protection key (SDM 4.6.2).
 const ACCESS_DISABLE: u32 = 1 << 0;

@@ -15,6 +15,8 @@ pub(crate) const CR4_PAE: u64 = 1 << 5;
 pub(crate) const CR4_PGE: u64 = 1 << 7;
 /// 57-bit linear addresses.
 pub(crate) const CR4_LA57: u64 = 1 << 12;
+/// Process-context identifiers, which exist only in long mode.
+pub(crate) const CR4_PCIDE: u64 = 1 << 17;
 /// The supervisor may not execute user pages.
 pub(crate) const CR4_SMEP: u64 = 1 << 20;
 /// The supervisor may not access user pages unless EFLAGS.AC is set.

@@ -15,6 +15,7 @@ use crate::memory::ram::Ram;
 /// Why a two-dimensional walk failed.
 pub(super) enum NestedWalkError<F> {
     Guest(PageFault),
+    NonCanonical,
     Host(F),
     Contended,
 }
@@ -54,6 +55,7 @@ pub(super) fn guest_walk_error<F: HostFault>(
             Cause::PageFault(fault) => NestedWalkError::Guest(fault),
             _ => NestedWalkError::Contended,
         },
+        WalkError::NonCanonical => NestedWalkError::NonCanonical,
         WalkError::Contended => NestedWalkError::Contended,
     }
 }
@@ -61,7 +63,9 @@ pub(super) fn guest_walk_error<F: HostFault>(
 pub(super) fn host_walk_error<F>(error: WalkError<F, Unbacked>) -> NestedWalkError<F> {
     match error {
         WalkError::Fault(fault) => NestedWalkError::Host(fault),
-        WalkError::Table { .. } | WalkError::Contended => NestedWalkError::Contended,
+        WalkError::NonCanonical | WalkError::Table { .. } | WalkError::Contended => {
+            NestedWalkError::Contended
+        }
     }
 }
 

@@ -313,6 +313,7 @@ impl Cpu {
             }
             Resolution::GuestFault(fault) => WalkError::Fault(fault),
             Resolution::Unreachable { level, at, source } => WalkError::Table { level, at, source },
+            Resolution::NonCanonical => WalkError::NonCanonical,
             Resolution::Contended => WalkError::Contended,
         };
         Err(self.page_fault(linear, access.kind, bank, &error))

@@ -227,13 +227,15 @@ impl Cpu {
         bank: Bank,
         error: &WalkError<x86::PageFault, Unbacked>,
     ) -> Exception {
-        self.instruction.fault_address = linear;
         let code = match error {
+            // Operands are checked earlier, so this is an access to a system structure.
+            WalkError::NonCanonical => return GP0,
             WalkError::Fault(fault) => fault.error_code.bits() as u16,
             // A table outside RAM reads as all ones, which causes a reserved-bit fault. Report the
             // same fault if the walk cannot complete because another vCPU keeps changing the table.
             WalkError::Table { .. } | WalkError::Contended => reserved_fault(kind, bank),
         };
+        self.instruction.fault_address = linear;
         Exception::with_error_code(Vector::PageFault, code)
     }
 

@@ -1,8 +1,8 @@
 //! Parses the text file that describes the page tables.
 
-use guest_paging::arm::{self, Granule};
+use guest_paging::arm;
 use guest_paging::x86::{AccessKind, Context, Processor, Registers, Vendor};
-use guest_paging::{Gpa, ept, npt};
+use guest_paging::{ept, npt};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 /// The contents of a file.
@@ -98,13 +98,7 @@ pub(crate) fn parse(text: &str) -> Result<Tables, ParseError> {
         .ok_or_else(|| missing("no 'stage' in the file"))?;
     let guest = match (format.text, x86(format.text, root)) {
         (_, Some(registers)) => Guest::X86(Box::new(Context::new(&PROCESSOR, &registers))),
-        (ARM, _) => {
-            let stage = arm::Stage::One {
-                upper: false,
-                pan: false,
-            };
-            Guest::Arm(arm_context(stage, root))
-        }
+        (ARM, _) => Guest::Arm(arm_stage_1(root)),
         _ => return Err(format.wrong("the guest cannot use this format")),
     };
     Ok(Tables {
@@ -199,18 +193,20 @@ fn stage(format: Word<'_>, root: u64) -> Result<Stage, ParseError> {
     let levels = match format.text {
         "ept4" => 4,
         "ept5" => 5,
-        ARM => return Ok(Stage::Arm(arm_context(arm::Stage::Two, root))),
+        ARM => return Ok(Stage::Arm(arm_stage_2(root))),
         other => {
             let registers = x86(other, root).ok_or_else(|| {
                 format.wrong("not one of legacy, 4-level, 5-level, ept4, ept5, arm")
             })?;
-            return Ok(Stage::Npt(Box::new(npt::Context::new(
-                &PROCESSOR, &registers,
-            ))));
+            return Ok(Stage::Npt(Box::new(
+                npt::Context::new(&PROCESSOR, &registers).expect("CR0.PG is set"),
+            )));
         }
     };
     let eptp = root & !0xfff | (levels - 1) << 3 | 1 << 6;
-    Ok(Stage::Ept(Box::new(ept::Context::new(&CAPABILITIES, eptp))))
+    Ok(Stage::Ept(Box::new(
+        ept::Context::new(&CAPABILITIES, eptp).expect("the EPTP selects 4 or 5 levels"),
+    )))
 }
 
 fn x86(format: &str, root: u64) -> Option<Registers> {
@@ -232,16 +228,25 @@ fn x86(format: &str, root: u64) -> Option<Registers> {
 /// Arm tables with 4 levels and 4 KiB pages, without hardware updates of the flags.
 const ARM: &str = "arm";
 
-fn arm_context(stage: arm::Stage, root: u64) -> arm::Context {
-    arm::Context::new(&arm::Registers {
-        stage,
-        granule: Granule::Size4K,
-        tsz: 16,
-        output_bits: 48,
-        levels: 4,
-        table: Gpa(root & !0xfff),
-        hardware_access: false,
-        hardware_dirty: false,
+/// TSZ for 48-bit addresses, and IPS or PS for the same.
+const ARM_INPUT_SIZE: u64 = 16;
+const ARM_OUTPUT_SIZE: u64 = 5;
+
+fn arm_stage_1(root: u64) -> arm::Context {
+    let registers = arm::Registers {
+        sctlr: 1,
+        tcr: ARM_OUTPUT_SIZE << 32 | ARM_INPUT_SIZE,
+        ttbr0: root,
+        ttbr1: 0,
+    };
+    arm::Context::new(&registers).expect("the tables are little-endian")
+}
+
+fn arm_stage_2(root: u64) -> arm::Context {
+    const FOUR_LEVELS: u64 = 2 << 6;
+    arm::Context::stage_2(&arm::Stage2Registers {
+        vtcr: ARM_OUTPUT_SIZE << 16 | FOUR_LEVELS | ARM_INPUT_SIZE,
+        vttbr: root,
     })
 }
 

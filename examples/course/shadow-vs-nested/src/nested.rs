@@ -39,7 +39,8 @@ impl<'m> NestedPaging<'m> {
             memory,
             pinned: PinnedMemory::new(memory)?,
             guest: machine::context(),
-            ept: ept::Context::new(&capabilities(), root << 12 | 3 << 3 | 6),
+            ept: ept::Context::new(&capabilities(), root << 12 | 3 << 3 | 6)
+                .expect("the EPTP selects 4 or 5 levels"),
             tlb: machine::tlb(),
             tag: Tag {
                 vpid: 1,

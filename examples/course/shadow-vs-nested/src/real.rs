@@ -241,7 +241,8 @@ impl Nested {
                 guest: PinnedMemory::new(ram)?,
                 own: PinnedMemory::new(own)?,
             },
-            ept: ept::Context::new(&capabilities(), EPT_BASE | 3 << 3 | 6),
+            ept: ept::Context::new(&capabilities(), EPT_BASE | 3 << 3 | 6)
+                .expect("the EPTP selects 4 or 5 levels"),
             tlb: model::tlb(),
             references: 0,
             table_bytes,

@@ -349,7 +349,7 @@ fn l0_context() -> npt::Context {
         efer: EFER_LMA | EFER_NXE,
         ..Registers::default()
     };
-    npt::Context::new(&processor, &registers)
+    npt::Context::new(&processor, &registers).expect("CR0.PG is set")
 }
 
 /// Computes an entry of L0's simulated identity mapping. The level 4 table is at page 0, level 3

@@ -145,7 +145,8 @@ impl Cpu {
             efer: host.efer,
             ..Registers::default()
         };
-        let context = npt::Context::new(&self.cpuid.processor(), &registers);
+        let context = npt::Context::new(&self.cpuid.processor(), &registers)
+            .expect("VMRUN has checked CR0.PG");
         self.svm.nested_paging = Some(NestedPaging {
             source_registers,
             context,
@@ -203,6 +204,7 @@ impl Cpu {
                 }))
             }
             Err(NestedWalkError::Guest(fault)) => Ok(Err(WalkError::Fault(fault))),
+            Err(NestedWalkError::NonCanonical) => Ok(Err(WalkError::NonCanonical)),
             Err(NestedWalkError::Contended) => Ok(Err(WalkError::Contended)),
             Err(NestedWalkError::Host(fault)) => Err(self.exit_for_nested_fault(fault)),
         };
@@ -232,7 +234,7 @@ impl Cpu {
         match npt::walk(&machine, &nested_paging.context, Gpa(gpa), access, &mut ()) {
             Ok(found) => Ok(found.gpa.0),
             Err(WalkError::Fault(fault)) => Err(self.exit_for_nested_fault(fault)),
-            Err(WalkError::Table { .. } | WalkError::Contended) => Err(GP0),
+            Err(_) => Err(GP0),
         }
     }
 

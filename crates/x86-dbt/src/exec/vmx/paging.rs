@@ -124,7 +124,8 @@ impl Cpu {
         self.vmx.nested_paging = Some(NestedPaging {
             eptp: controls.eptp,
             is_mode_based,
-            context: ept::Context::new(&capabilities, controls.eptp),
+            context: ept::Context::new(&capabilities, controls.eptp)
+                .expect("VM entry has checked the EPTP"),
         });
     }
 
@@ -197,6 +198,7 @@ impl Cpu {
                 }))
             }
             Err(NestedWalkError::Guest(fault)) => Ok(Err(WalkError::Fault(fault))),
+            Err(NestedWalkError::NonCanonical) => Ok(Err(WalkError::NonCanonical)),
             Err(NestedWalkError::Contended) => Ok(Err(WalkError::Contended)),
             Err(NestedWalkError::Host(fault)) => Err(self.exit_for_ept(linear, fault)),
         }
