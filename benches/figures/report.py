@@ -127,7 +127,7 @@ TABLES = {
         "guest-paging", ("guest-paging", "page walks"), 2, "ns", ["Unicorn", "x86_64"]
     ),
     "walks-without-lto": Table(
-        "walks-without-lto", ("guest-paging", "page walks without LTO"), 2, "ns", ["x86_64"]
+        "walks-without-lto", ("guest-paging", "the same without LTO"), 2, "ns", ["x86_64"]
     ),
     "inspection": Table(
         "inspection",

@@ -39,3 +39,8 @@ fn children() -> f64 {
     let seconds = |time: libc::timeval| time.tv_sec as f64 + time.tv_usec as f64 * 1e-6;
     seconds(usage.ru_utime) + seconds(usage.ru_stime)
 }
+
+// Unicorn's 16-byte atomic operations are calls into this library, which its crate does not link.
+#[cfg(feature = "unicorn")]
+#[link(name = "atomic")]
+unsafe extern "C" {}
