@@ -279,7 +279,7 @@ step_peer_benches() {
   [ -e /usr/include/google/protobuf/descriptor.proto ] || install_packages libprotobuf-dev
   CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
     cargo check --manifest-path benches/peers/Cargo.toml --all-features
-  cargo check --manifest-path benches/peers/raft_durable/Cargo.toml
+  cargo check --manifest-path benches/peers/raft/Cargo.toml
 }
 
 step_features() {

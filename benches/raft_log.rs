@@ -1,7 +1,7 @@
 //! Commands that three servers commit and apply, on one thread without disks or a network.
 //!
 //! The limit only allocates each command and appends it to three logs. `raft_in_memory` in
-//! `benches/peers` compares with raft-rs.
+//! `benches/peers/raft` compares with raft-rs and openraft.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -89,7 +89,7 @@ def environment() -> dict[str, str]:
     """The machine, and the versions of everything that was measured."""
     crates = {
         package["name"]: package["version"]
-        for directory in ("benches/peers/raft_durable", "benches/peers", ".")
+        for directory in ("benches/peers/raft", "benches/peers", ".")
         for package in tomllib.loads(Path(directory, "Cargo.lock").read_text())["package"]
     }
     rust_peers = "memflow openraft raft raft-engine timely unicorn-engine virtio-queue vm-memory"

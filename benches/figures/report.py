@@ -153,7 +153,12 @@ TABLES = {
     "e1000": Table("e1000", ("e1000", "sending packets"), 3, "ns", ["QEMU"]),
     "vtd": Table("vtd", ("vtd", "IOTLB hits"), 4, "ns", ["vm-memory"]),
     "raft-log": Table(
-        "raft-log", ("raft-log", "commits in memory"), 5, "ns", ["raft-rs"], ours="raft-log"
+        "raft-log",
+        ("raft-log", "commits in memory"),
+        5,
+        "ns",
+        ["raft-rs", "openraft"],
+        ours="raft-log",
     ),
     "raft-node": Table(
         "raft-node",

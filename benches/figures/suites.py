@@ -78,7 +78,7 @@ def parse_everyday(output: str) -> Samples:
 
 
 def parse_raft_log(output: str) -> Samples:
-    pattern = r"(raft-\w+)[^,]*, # B, # at once, window # #"
+    pattern = r"(raft-\w+|openraft)[^,]*, # B, # at once, window # #"
     for engine, size, batch, window, time in lines(pattern, output):
         yield f"{size} bytes, batches of {batch}, {window} in flight", engine, float(time)
 
@@ -106,9 +106,14 @@ def parse_streams(output: str) -> Samples:
 
 
 def peer_suite(command: str, parse: Parser, *builds: str) -> Suite:
-    build = "cargo build --release --manifest-path benches/peers/Cargo.toml -F raft,programs"
+    build = "cargo build --release --manifest-path benches/peers/Cargo.toml -F programs"
     build += f" --bin {command.split()[0]}"
     return Suite([build, *builds], f"benches/peers/target/release/{command}", parse)
+
+
+def raft_suite(command: str, parse: Parser) -> Suite:
+    build = "cargo build --release --manifest-path benches/peers/raft/Cargo.toml"
+    return Suite([build], f"benches/peers/raft/target/release/{command}", parse)
 
 
 def bench_suite(feature: str, name: str, arguments: str, parse: Parser) -> Suite:
@@ -139,7 +144,6 @@ RDD_BENCH = (
 )
 PEERS = "--release --manifest-path benches/peers/Cargo.toml --no-default-features"
 WITHOUT_LTO = PEERS.replace("--release", "--profile without-lto")
-RAFT_DURABLE = "--release --manifest-path benches/peers/raft_durable/Cargo.toml"
 
 SUITES = {
     "guest-paging": peer_suite(
@@ -167,12 +171,8 @@ SUITES = {
     "unicorn": unicorn_suite("loops"),
     "unicorn-operations": unicorn_suite("operations"),
     "qiling": unicorn_suite("qiling"),
-    "raft-log": peer_suite("raft_in_memory", parse_raft_log),
-    "raft-node": Suite(
-        [f"cargo build {RAFT_DURABLE}"],
-        f"cargo run {RAFT_DURABLE} -- --seconds 10 --dir {WORK}",
-        parse_raft_node,
-    ),
+    "raft-log": raft_suite("raft_in_memory", parse_raft_log),
+    "raft-node": raft_suite(f"raft_durable --seconds 10 --dir {WORK}", parse_raft_node),
     "csv": Suite(
         [f"{BUILD_RDD} --bins --bench rdd"],
         f"{PYTHON} benches/peers/spark/tables.py target/release/rdd-tables",

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use raft_log::wal::{Files, Wal, WalError};
+use raft_log::wal::{Files, Wal};
 use raft_log::{
-    Action, Membership, Message, NodeId, Options, Payload, PersistentState, Raft, StateRole, Time,
+    Action, Membership, Message, NodeId, Options, Payload, PersistentState, Position, Raft,
+    StateRole, Time,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -14,28 +15,39 @@ struct Server {
     raft: Raft,
     wal: Wal<Files>,
     settings: BTreeMap<String, String>,
+    /// The last entry that `settings` includes.
+    applied: Position,
+}
+
+/// Applies lines such as `colour=blue`. Commands and snapshots both consist of them.
+fn apply(server: &mut Server, lines: &[u8]) -> Result<()> {
+    for line in str::from_utf8(lines)?.lines() {
+        if let Some((key, value)) = line.split_once('=') {
+            server.settings.insert(key.into(), value.into());
+        }
+    }
+    Ok(())
+}
+
+const SEGMENT_BYTES: u64 = 1 << 20;
+
+fn found(root: &Path, id: NodeId) -> Result<()> {
+    let directory = root.join(id.to_string());
+    std::fs::create_dir(&directory)?;
+    let state = PersistentState::bootstrap(Membership::of([1, 2, 3]));
+    Wal::create(Files::new(&directory), SEGMENT_BYTES, &state)?;
+    Ok(())
 }
 
 fn start(root: &Path, id: NodeId, now: Time) -> Result<Server> {
-    const SEGMENT_BYTES: u64 = 1 << 20;
     let directory = root.join(id.to_string());
-    std::fs::create_dir_all(&directory)?;
-    let (wal, state) = match Wal::open(Files::new(&directory), SEGMENT_BYTES) {
-        Ok((wal, recovery)) => (wal, recovery.boot),
-        Err(WalError::Empty) => {
-            let state = PersistentState::bootstrap(Membership::of([1, 2, 3]));
-            let wal = Wal::create(Files::new(&directory), SEGMENT_BYTES, &state)?;
-            (wal, state)
-        }
-        Err(error) => return Err(error.into()),
-    };
-    // The second argument seeds the election timeouts, and must differ between servers.
-    let raft = Raft::new(Options::new(id, id), &state, now)?;
-    let settings = BTreeMap::new();
+    let (wal, recovery) = Wal::open(Files::new(&directory), SEGMENT_BYTES)?;
     Ok(Server {
-        raft,
+        // The second argument seeds the election timeouts, and must differ between servers.
+        raft: Raft::new(Options::new(id, id), &recovery.boot, now)?,
         wal,
-        settings,
+        settings: BTreeMap::new(),
+        applied: Position::default(),
     })
 }
 
@@ -53,18 +65,33 @@ fn execute(server: &mut Server, now: Time) -> Result<Vec<(NodeId, Message)>> {
             }
             Action::Apply(entries) => {
                 for entry in entries {
-                    if let Payload::Command(bytes) = &entry.payload
-                        && let Some((key, value)) = str::from_utf8(bytes)?.split_once('=')
-                    {
-                        server.settings.insert(key.into(), value.into());
+                    if let Payload::Command(bytes) = &entry.payload {
+                        apply(server, bytes)?;
                     }
-                    server.raft.applied(now, entry.at.index);
+                    server.applied = entry.at;
                 }
+                server.raft.applied(now, server.applied.index);
             }
-            other => unreachable!("this program has no snapshots or reads: {other:?}"),
+            Action::Restore(snapshot) => {
+                server.settings.clear();
+                apply(server, snapshot.data())?;
+                server.applied = snapshot.last();
+                server.raft.applied(now, server.applied.index);
+            }
+            other => unreachable!("this program has no reads: {other:?}"),
         }
     }
     Ok(outbox)
+}
+
+fn compact(server: &mut Server, now: Time) -> Result<()> {
+    let mut lines = String::new();
+    for (key, value) in &server.settings {
+        lines += &format!("{key}={value}\n");
+    }
+    let data = lines.as_bytes().into();
+    // The last argument keeps that many of the old entries for slow followers.
+    Ok(server.raft.try_compact(now, server.applied, data, 0)?)
 }
 
 /// Runs the servers for 1,000 ms, and returns the leader.
@@ -93,11 +120,16 @@ fn main() -> Result<()> {
     let (root, mut now) = (tempfile::tempdir()?, 0);
     let mut servers = BTreeMap::new();
     for id in 1..=3 {
+        found(root.path(), id)?;
         servers.insert(id, start(root.path(), id, now)?);
     }
     let first = run(&mut servers, &mut now)?;
     let leader = &mut servers.get_mut(&first).expect("it runs").raft;
     leader.propose(now, [b"colour=blue".as_slice().into()])?;
+    run(&mut servers, &mut now)?;
+    for server in servers.values_mut() {
+        compact(server, now)?;
+    }
     run(&mut servers, &mut now)?;
 
     servers.remove(&first);

@@ -84,9 +84,6 @@ pub enum StartError {
     /// An entry does not follow the one before it.
     #[error("entry {0} does not follow the one before it")]
     Entry(Index),
-    /// The state machine is ahead of the log.
-    #[error("the state machine has run entry {0}, which the log does not hold")]
-    Applied(Index),
 }
 
 /// A snapshot exceeds [`Options::snapshot_bytes`](crate::Options), so followers would reject it.

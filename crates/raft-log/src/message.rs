@@ -164,7 +164,8 @@ pub enum Action {
     /// Apply committed entries, then confirm them with [`Raft::applied`](crate::Raft::applied).
     Apply(Entries),
     /// Replace the state machine's state by this snapshot, then pass its last index to
-    /// [`Raft::applied`](crate::Raft::applied).
+    /// [`Raft::applied`](crate::Raft::applied). It is a leader's snapshot, or at a start the
+    /// server's own.
     Restore(Snapshot),
     /// A read may be served once the state machine has applied the entry at `index`.
     ReadReady {

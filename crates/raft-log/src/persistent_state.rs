@@ -34,9 +34,6 @@ pub struct PersistentState {
     pub snapshot: Snapshot,
     /// Consecutive log entries. They may include entries that the snapshot covers.
     pub entries: Vec<Entry>,
-    /// The index of the last entry that the state machine has applied. It must be at least the
-    /// snapshot's last index.
-    pub applied: Index,
     /// The entries that follow a gap of lost entries on disk. They can be used again once the
     /// leader has filled the gap.
     pub beyond: EntriesAfterGap,
@@ -49,12 +46,14 @@ pub type EntriesAfterGap = BTreeMap<Index, (Term, Option<Entry>)>;
 impl PersistentState {
     /// Returns the initial state of a member of a new cluster. All initial members must be given
     /// the same membership.
+    ///
+    /// Use this once for each ID. A server that has lost its disk has forgotten its votes and its
+    /// entries, so it must [join](Self::joining) under a new ID.
     pub fn bootstrap(membership: Membership) -> Self {
         Self {
             hard_state: HardState::default(),
             snapshot: Snapshot::new(Position::default(), Arc::new(membership), Arc::from([])),
             entries: Vec::new(),
-            applied: 0,
             beyond: EntriesAfterGap::new(),
         }
     }
@@ -63,24 +62,6 @@ impl PersistentState {
     /// membership from the leader.
     pub fn joining() -> Self {
         Self::bootstrap(Membership::default())
-    }
-
-    /// Returns the initial state of a server that has lost its disk and rejoins under its old node
-    /// ID.
-    ///
-    /// The server has lost its votes and the entries that it acknowledged. Before it sends any
-    /// message, the other servers must commit an entry that records its return. This ensures that a
-    /// majority has every committed entry without counting this server. Messages that the server
-    /// sent before the loss must not be delivered after that commit.
-    ///
-    /// The server does not campaign until it has received a log, and it tells the leader to reset
-    /// its match index.
-    pub fn after_disk_loss() -> Self {
-        let mut state = Self::joining();
-        // While `floor` is beyond the end of the log, the server does not campaign, and it sets
-        // `lost` in its rejections.
-        state.hard_state.floor.index = 1;
-        state
     }
 
     /// Validates the entries and builds the in-memory log.
@@ -101,9 +82,6 @@ impl PersistentState {
                 membership.validate()?;
             }
             log.push(entry.clone());
-        }
-        if self.applied < covered.index || self.applied > log.last().index {
-            return Err(StartError::Applied(self.applied));
         }
         log.mark_durable();
         Ok(log)

@@ -128,13 +128,14 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Starts a server as a follower at time `now`. The caller must have restored its state machine
-    /// up to `state.applied`.
+    /// Starts a server as a follower at time `now`, with an empty state machine. If `state` has a
+    /// snapshot, the first action is [`Action::Restore`], and no entry is applied before that is
+    /// confirmed.
     ///
     /// # Errors
     ///
-    /// If the options contradict each other, the entries are out of order or contain an invalid
-    /// membership, or `state.applied` is outside the log.
+    /// If the options contradict each other, or the entries are out of order or contain an invalid
+    /// membership.
     pub fn new(options: Options, state: &PersistentState, now: Time) -> Result<Self, StartError> {
         options.validate()?;
         let log = state.log()?;
@@ -143,10 +144,10 @@ impl Raft {
             options,
             now,
             hard_state: state.hard_state,
-            // The commit index is not persistent, but every applied entry is committed.
-            commit: state.applied,
-            applying: state.applied,
-            applied: state.applied,
+            // The commit index is not persistent, but a snapshot covers only committed entries.
+            commit: state.snapshot.last().index,
+            applying: 0,
+            applied: 0,
             log,
             role: Role::Follower,
             leader: None,
@@ -172,6 +173,7 @@ impl Raft {
             pending_actions: Vec::new(),
         };
         raft.restart_election_timer();
+        raft.emit_committed();
         Ok(raft)
     }
 
@@ -277,8 +279,8 @@ impl Raft {
     /// Raises the commit index to `last`, the last entry that the state machine applied before the
     /// restart.
     ///
-    /// Use this method if the state machine is opened only after the call to [`new`](Self::new).
-    /// The entries up to `last` are passed to the state machine again, and it must skip them.
+    /// Use this method if the state machine keeps its own state on disk. The snapshot and the
+    /// entries up to `last` are still passed to it, and it must skip and confirm them.
     pub fn restore_commit(&mut self, now: Time, last: Position) {
         self.advance_clock(now);
         if self.log.has(last) {
@@ -574,7 +576,7 @@ impl Raft {
             return;
         }
         let snapshot = self.log.snapshot();
-        // A snapshot from the leader has replaced the next entries to apply.
+        // A snapshot, from the leader or from before a restart, replaces the next entries to apply.
         if self.applying < snapshot.last().index {
             self.applying = snapshot.last().index;
             self.pending_actions.push(Action::Restore(snapshot.clone()));

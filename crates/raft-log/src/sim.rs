@@ -152,42 +152,14 @@ impl fmt::Display for Violation {
 
 /// Runs a scenario to its end or to the first violation.
 pub fn run(scenario: &Scenario) -> Outcome {
-    cluster::Cluster::new(scenario, None).run(&mut |_| {})
-}
-
-/// How a server rejoins under its old node ID after its disk was wiped or rolled back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[cfg_attr(not(test), expect(dead_code, reason = "only tests lose disks"))]
-pub(crate) enum Rejoin {
-    /// The server rejoins immediately. This violates the protocol, because it has lost votes and
-    /// acknowledged entries.
-    AtOnce,
-    /// The server rejoins with [`after_disk_loss`](crate::PersistentState::after_disk_loss), once
-    /// the other servers have committed an entry that readmits it.
-    LetIn,
-}
-
-/// Runs a scenario in which crashes may wipe one disk at a time, without bit rot or membership
-/// changes.
-#[cfg(test)]
-pub(crate) fn run_with_wiped_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
-    let copies = false;
-    run_with_disk_loss(scenario, DiskLoss { rejoin, copies })
-}
-
-/// Like [`run_with_wiped_disks`], but a crash rolls the disk back to its contents at an earlier
-/// crash, as if a backup had been restored.
-#[cfg(test)]
-pub(crate) fn run_with_restored_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
-    let copies = true;
-    run_with_disk_loss(scenario, DiskLoss { rejoin, copies })
+    cluster::Cluster::new(scenario).run(&mut |_| {})
 }
 
 /// Runs a scenario in which compacted entries stay on disk, and leaders read them for lagging
 /// followers. Returns the outcome and the number of entries read.
 #[cfg(test)]
 pub(crate) fn run_with_archive(scenario: &Scenario) -> (Outcome, u64) {
-    cluster::Cluster::with_history(scenario, None, true).run_counting_archive_reads()
+    cluster::Cluster::with_history(scenario, true).run_counting_archive_reads()
 }
 
 /// Counts how often a run exercised follower reads and snapshot files.
@@ -212,31 +184,12 @@ pub(crate) fn run_extended(scenario: &Scenario) -> (Outcome, Coverage) {
     scenario
         .faults
         .retain(|fault| !scenario.bytes || *fault != Fault::Rot);
-    cluster::Cluster::new(&scenario, None).run_extended()
-}
-
-/// How crashes destroy the contents of disks, and how the affected servers rejoin.
-#[derive(Clone, Copy, Debug)]
-struct DiskLoss {
-    rejoin: Rejoin,
-    /// Whether a disk is rolled back to an earlier copy instead of being wiped.
-    copies: bool,
-}
-
-#[cfg(test)]
-fn run_with_disk_loss(scenario: &Scenario, disk_loss: DiskLoss) -> Outcome {
-    let mut scenario = scenario.clone();
-    scenario.witness = false;
-    let is_compatible =
-        |fault: &Fault| !matches!(fault, Fault::Rot | Fault::Reconfigure | Fault::Crash);
-    scenario.faults.retain(is_compatible);
-    scenario.faults.push(Fault::Crash);
-    cluster::Cluster::new(&scenario, Some(disk_loss)).run(&mut |_| {})
+    cluster::Cluster::new(&scenario).run_extended()
 }
 
 /// Runs a scenario, and passes every event to `trace` in order.
 pub fn run_traced(scenario: &Scenario, trace: &mut dyn FnMut(fmt::Arguments<'_>)) -> Outcome {
-    cluster::Cluster::new(scenario, None).run(trace)
+    cluster::Cluster::new(scenario).run(trace)
 }
 
 /// Minimizes a failing scenario. Removes servers and faults and shortens the run for as long as the

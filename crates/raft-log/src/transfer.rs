@@ -72,11 +72,14 @@ impl Raft {
     /// Forgets the current leader, so that this server may vote immediately. Call this when the
     /// leader is known to have stopped.
     ///
-    /// The call has no effect if leases are enabled, because a lease relies on followers
-    /// withholding their votes.
+    /// If leases are enabled, the server still withholds its vote until one election timeout after
+    /// the leader's last message, because a lease relies on that.
     pub fn forget_leader(&mut self) {
-        if self.options.lease_drift_percent.is_none() && !matches!(self.role, Role::Leader(_)) {
-            self.leader = None;
+        if matches!(self.role, Role::Leader(_)) {
+            return;
+        }
+        self.leader = None;
+        if self.options.lease_drift_percent.is_none() {
             self.last_leader_contact = None;
         }
     }
@@ -89,9 +92,9 @@ impl Raft {
     /// because the lease relies on this server not voting.
     pub fn campaign(&mut self, now: Time) {
         self.advance_clock(now);
-        self.forget_leader();
         let leased = self.options.lease_drift_percent.is_some() && self.has_active_leader();
         if !matches!(self.role, Role::Leader(_)) && !leased {
+            self.forget_leader();
             self.handle_election_timeout();
         }
         self.flush();

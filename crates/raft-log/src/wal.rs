@@ -10,7 +10,6 @@
 #[cfg(feature = "wal-files")]
 mod files;
 mod header;
-mod history;
 mod memory;
 mod record;
 mod recovery;
@@ -29,9 +28,8 @@ pub use recovery::{Damage, Recovery, SegmentReport};
 pub use segment::{RecordInfo, State};
 pub use storage::{Storage, StorageError};
 
-use crate::{HardState, PersistentState, Position, Ticket, Write};
+use crate::{HardState, Index, PersistentState, Position, Ticket, Write};
 use header::{HEADER_BYTES, Header, VERSION, checksum};
-use history::{History, SegmentSummary};
 use record::Record;
 use recovery::{RecoveredLog, recover};
 use segment::{FILE_BYTES_MAX, Segment, header_bytes, headers_name, log_name};
@@ -64,7 +62,6 @@ pub struct Wal<S> {
     current: ActiveSegment,
     /// A summary of each segment, including the current one, by segment number.
     segments: BTreeMap<u64, SegmentSummary>,
-    history: History,
     sequence: u64,
     previous_checksum: u64,
     /// The hard state of the last commit.
@@ -152,7 +149,6 @@ impl<S: Storage> Wal<S> {
         for number in leftovers {
             wal.remove(number)?;
         }
-        History::find(&wal.storage)?.trim(&mut wal.storage, 0)?;
         wal.start_segment(0, 0)?;
         let snapshot = state.snapshot.clone();
         wal.pending.push(Record::Snapshot {
@@ -193,7 +189,6 @@ impl<S: Storage> Wal<S> {
             segment_bytes: segment_bytes.max(4096),
             current: ActiveSegment::default(),
             segments: BTreeMap::new(),
-            history: History::default(),
             sequence: 0,
             previous_checksum: 0,
             hard_state: HardState::default(),
@@ -225,7 +220,6 @@ impl<S: Storage> Wal<S> {
         for &number in &recovered.unused_segments {
             self.remove(number)?;
         }
-        self.history = History::find(&self.storage)?;
         for report in &recovery.segments {
             if !recovered.unused_segments.contains(&report.number) {
                 self.load_report(report);
@@ -244,13 +238,11 @@ impl<S: Storage> Wal<S> {
             if found.state == State::Torn {
                 continue;
             }
-            summary.records += 1;
-            summary.bytes = found.offset + found.length;
             if let Some(kind) = found.kind {
                 summary.add_record(kind, found.at.index);
                 if kind == Kind::SnapshotInstead {
                     let before = self.segments.values_mut();
-                    before.for_each(|before| before.entries = None);
+                    before.for_each(|before| before.max_index = 0);
                 }
             }
         }
@@ -529,8 +521,6 @@ impl<S: Storage> Wal<S> {
             self.current.slot += 1;
             self.current.offset += record_bytes(payload);
             let summary = self.segments.entry(self.current.number).or_default();
-            summary.records = self.current.slot;
-            summary.bytes = self.current.offset;
             summary.add_record(header.kind, header.at.index);
         }
         (bodies, header_copies)
@@ -573,35 +563,46 @@ impl<S: Storage> Wal<S> {
         let Some((covered, discard_log)) = snapshots.next_back() else {
             return Ok(());
         };
-        if discard_log {
-            self.history.trim(&mut self.storage, 0)?;
-        }
         while let Some((&number, summary)) = self.segments.first_key_value()
             && number < self.current.number
-            && (discard_log || summary.max_index() <= covered)
+            && (discard_log || summary.max_index <= covered)
         {
-            let should_archive = !discard_log && self.history.bytes_max > 0;
-            let part = should_archive.then(|| self.entry_range(number)).flatten();
             // Sync the snapshot's header copy before removing the entries that it covers, so that a
             // corrupt snapshot cannot be mistaken for a torn write.
             self.sync_header_copies()?;
             self.segments.remove(&number);
-            match part {
-                Some(part) => {
-                    history::remove(&mut self.storage, &headers_name(number))?;
-                    self.history.archive(&mut self.storage, part)?;
-                }
-                None => self.remove(number)?,
-            }
+            self.remove(number)?;
         }
-        self.history.trim(&mut self.storage, self.history.bytes_max)
+        Ok(())
     }
 
     /// Removes a segment's two files. The header copies go first, because records are valid without
     /// them, whereas header copies without records would look like lost data.
     fn remove(&mut self, number: u64) -> Result<(), WalError> {
-        history::remove(&mut self.storage, &headers_name(number))?;
-        history::remove(&mut self.storage, &log_name(number))
+        for name in [headers_name(number), log_name(number)] {
+            match self.storage.remove(&name) {
+                Ok(()) | Err(StorageError::NotFound) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What decides whether a snapshot frees a segment.
+#[derive(Clone, Copy, Debug, Default)]
+struct SegmentSummary {
+    /// The highest index among the segment's entries that still count, or 0.
+    max_index: Index,
+}
+
+impl SegmentSummary {
+    fn add_record(&mut self, kind: Kind, index: Index) {
+        if kind == Kind::SnapshotInstead {
+            self.max_index = 0;
+        } else if kind.is_entry() {
+            self.max_index = self.max_index.max(index);
+        }
     }
 }
 

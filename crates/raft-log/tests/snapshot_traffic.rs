@@ -80,7 +80,6 @@ fn snapshot_chunks_are_sent_once() {
     let state: Arc<[u8]> = vec![7; SNAPSHOT_BYTES].into();
     persisted.hard_state.term = 1;
     persisted.snapshot = Snapshot::new(last, Arc::new(members.clone()), state);
-    persisted.applied = 9;
     let mut leader = server(1, &persisted);
     let mut follower = server(2, &PersistentState::bootstrap(members));
     let (mut to_follower, mut to_leader) = (Link::default(), Link::default());
@@ -124,7 +123,7 @@ fn follower_behind_the_archive_gets_the_snapshot_without_disk_reads() {
     let empty = PersistentState::bootstrap(Membership::of([1, 2]));
     let (mut persisted, last) = (empty.clone(), Position { term: 1, index: 90 });
     persisted.snapshot = Snapshot::new(last, empty.snapshot.membership().clone(), Arc::from([7]));
-    (persisted.hard_state.term, persisted.applied) = (1, last.index);
+    persisted.hard_state.term = 1;
     let (mut leader, mut follower) = (server(1, &persisted), server(2, &empty));
     let (mut to_follower, mut to_leader) = (Link::default(), Link::default());
     leader.set_archive(50);

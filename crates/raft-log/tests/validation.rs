@@ -42,21 +42,34 @@ fn contradictory_options_are_rejected() {
 
 #[test]
 fn inconsistent_persistent_state_is_rejected() {
-    for (positions, applied, expected) in [
-        ([at(2, 4), at(3, 5)], 4, None),
-        ([at(2, 5), at(3, 6)], 6, None),
-        ([at(2, 5), at(2, 7)], 4, Some(StartError::Entry(7))),
-        ([at(3, 5), at(2, 6)], 4, Some(StartError::Entry(6))),
-        ([at(2, 5), at(4, 6)], 4, Some(StartError::Entry(6))),
-        ([at(2, 5), at(2, 6)], 3, Some(StartError::Applied(3))),
-        ([at(2, 5), at(2, 6)], 7, Some(StartError::Applied(7))),
+    for (positions, expected) in [
+        ([at(2, 4), at(3, 5)], None),
+        ([at(2, 5), at(3, 6)], None),
+        ([at(2, 5), at(2, 7)], Some(StartError::Entry(7))),
+        ([at(3, 5), at(2, 6)], Some(StartError::Entry(6))),
+        ([at(2, 5), at(4, 6)], Some(StartError::Entry(6))),
     ] {
         let mut persisted = PersistentState::joining();
         persisted.hard_state.term = 3;
         persisted.snapshot = snapshot(at(2, 4), b"");
-        (persisted.entries, persisted.applied) = (empty_entries(&positions), applied);
+        persisted.entries = empty_entries(&positions);
         assert_eq!(Raft::new(Options::new(1, 1), &persisted, 0).err(), expected);
     }
+}
+
+#[test]
+fn restarted_server_applies_nothing_before_its_snapshot_is_restored() {
+    let mut persisted = PersistentState::joining();
+    persisted.hard_state.term = 3;
+    persisted.snapshot = snapshot(at(2, 4), b"state");
+    persisted.entries = empty_entries(&[at(2, 5)]);
+    let mut raft = Raft::new(Options::new(1, 1), &persisted, 0).unwrap();
+    raft.restore_commit(0, at(2, 5));
+    let restore = raft_log::Action::Restore(persisted.snapshot);
+    assert_eq!(Vec::from_iter(raft.actions()), [restore]);
+    raft.applied(0, 4);
+    let apply = raft_log::Action::Apply(persisted.entries.into());
+    assert_eq!(Vec::from_iter(raft.actions()), [apply]);
 }
 
 #[test]

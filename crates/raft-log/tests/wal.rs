@@ -376,8 +376,8 @@ fn apply(image: &mut PersistentState, write: &Write) {
         image.entries.clear();
     }
     if let Some(snapshot) = &write.snapshot {
-        image.applied = snapshot.last().index;
-        image.entries.retain(|entry| entry.at.index > image.applied);
+        let covered = snapshot.last().index;
+        image.entries.retain(|entry| entry.at.index > covered);
         image.snapshot = snapshot.clone();
     }
     if let Some(first) = write.entries.first() {

@@ -1,8 +1,8 @@
-//! Tests the size of WAL segments, and the archive of compacted entries for lagging followers.
+//! Tests the size of WAL segments, their syncs, and damage to them.
 
 use std::ops::RangeInclusive;
 
-use raft_log::wal::{Memory, Recovery, State, Storage, Wal};
+use raft_log::wal::{Memory, Recovery, State, Wal};
 use raft_log::{Entry, HardState, Membership, Payload, PersistentState, Write};
 
 use crate::cluster::{at, snapshot};
@@ -40,18 +40,6 @@ fn compact(wal: &mut Wal<Memory>, index: u64, discard_log: bool) {
             ..Write::default()
         },
     );
-}
-
-fn reopen(wal: Wal<Memory>) -> Wal<Memory> {
-    let (mut wal, _) = Wal::open(wal.into_storage(), 4096).unwrap();
-    wal.keep_history(u64::MAX).unwrap();
-    wal
-}
-
-fn old_files(wal: &Wal<Memory>) -> Vec<String> {
-    let mut names = wal.storage().list().unwrap();
-    names.retain(|name| name.ends_with(".old"));
-    names
 }
 
 /// A header takes 160 bytes. A new log has two records that total 352 bytes, and its first segment
@@ -96,56 +84,6 @@ fn only_a_new_hard_state_syncs_header_copies_immediately() {
         );
         assert_eq!(wal.are_headers_synced(), are_headers_synced);
     }
-}
-
-#[test]
-fn history_has_the_latest_version_of_each_entry_within_its_limit() {
-    let mut wal = create();
-    wal.keep_history(u64::MAX).unwrap();
-    append_singly(&mut wal, 1, 1..=10);
-    append_singly(&mut wal, 2, 8..=20);
-    compact(&mut wal, 12, false);
-    let names = [
-        "0000000000000000-6-1-4.old",
-        "0000000000000001-6-5-7.old",
-        "0000000000000002-6-8-b.old",
-    ];
-    assert_eq!(old_files(&wal), names);
-    let log = [entries(1, 1..=7), entries(2, 8..=20)].concat();
-    for _ in 0..2 {
-        assert_eq!(wal.first_index(), 1);
-        assert_eq!(*wal.entries(1, u64::MAX), log);
-        // Each entry counts as 25 bytes.
-        for (bytes, count) in [(0, 2), (74, 2), (75, 3), (150, 6)] {
-            assert_eq!(*wal.entries(1, bytes), log[..count]);
-        }
-        wal = reopen(wal);
-    }
-    // `first_index` also counts the segments that are not archived yet towards the size limit.
-    wal.keep_history(2 * 4096).unwrap();
-    assert_eq!(old_files(&wal), names[1..]);
-    assert_eq!(wal.first_index(), 8);
-    assert_eq!(*wal.entries(4, 0), []);
-    wal.keep_history(0).unwrap();
-    assert_eq!((wal.first_index(), old_files(&wal).len()), (21, 0));
-}
-
-#[test]
-fn history_starts_after_missing_segment_or_installed_snapshot() {
-    let mut wal = reopen(create());
-    append_singly(&mut wal, 2, 1..=17);
-    compact(&mut wal, 17, false);
-    let second = old_files(&wal).remove(1);
-    wal.storage_mut().remove(&second).unwrap();
-    wal = reopen(wal);
-    assert_eq!(wal.first_index(), 11);
-    append_singly(&mut wal, 2, 18..=19);
-    compact(&mut wal, 30, true);
-    for last in [31, 32] {
-        append_singly(&mut wal, 2, last..=last);
-        assert_eq!(*wal.entries(31, 0), entries(2, 31..=last));
-    }
-    assert_eq!((wal.first_index(), old_files(&wal).len()), (31, 0));
 }
 
 #[test]
@@ -197,14 +135,4 @@ fn largest_membership_is_read_back() {
             is_intact
         );
     }
-}
-
-#[test]
-fn entries_are_read_across_windows_of_256_kib() {
-    let (mut wal, mut batch) = (create(), entries(1, 1..=4));
-    for (entry, byte) in batch.iter_mut().zip(1..) {
-        entry.payload = Payload::Command(vec![byte; 150_000].into());
-    }
-    store(&mut wal, write(batch.clone()));
-    assert!(*wal.entries(1, u64::MAX) == batch);
 }

@@ -1,269 +1,165 @@
-//! A service for expiring locks, stored in redb: `cargo run -p raft-node --example locks`.
+//! A service for expiring locks, on a `DiskMap`: `cargo run -p raft-node --example locks`.
 #![expect(clippy::print_stdout, reason = "an example")]
 
 use std::collections::BTreeMap;
-use std::io::{self, Error};
-use std::path::{Path, PathBuf};
+use std::io;
 use std::time::Duration;
 
-use raft_node::{
-    Batch, CheckpointRecords, Client, Config, Context, DataDir, Node, SnapshotReader,
-    SnapshotWriter, StateMachine, Tcp,
-};
-use redb::{Database, Durability, ReadableTable, ReadableTableMetadata, Table, TableDefinition};
+use raft_node::{Client, Config, Context, DataDir, DiskMap, Node, Rows, Service, Tcp};
 use serde::{Deserialize, Serialize};
 
-/// A fencing token, and the group's elapsed time in nanoseconds at which it expires.
-type Lock = (u64, u128);
-
 const LEASE_MAX: Duration = Duration::from_secs(365 * 86_400);
-/// redb reuses the pages of earlier transactions only after a durable commit.
-const UNSYNCED_BATCHES_MAX: u32 = 64;
-/// Expired locks are deleted once in this many commands.
-const SWEEP_INTERVAL: u64 = 4_096;
+/// Each command deletes up to this many expired locks, so they never pile up.
+const SWEEP_LOCKS: usize = 16;
 
-const LOCKS: TableDefinition<&str, Lock> = TableDefinition::new("locks");
-const CHECKPOINT: TableDefinition<u16, &[u8]> = TableDefinition::new("checkpoint");
+/// The prefixes of two tables: the locks by name, and their names by expiry.
+const BY_NAME: &[u8] = b"n";
+const BY_EXPIRY: &[u8] = b"e";
 
-/// Takes a lock. With a lease of zero, it only deletes the expired locks.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Lock {
+    /// The fencing token.
+    token: u64,
+    /// The group's elapsed time at which the lock ends.
+    expiry: Duration,
+}
+
+/// Takes a lock. With a lease of zero, it only deletes expired locks.
 #[derive(Serialize, Deserialize)]
 struct Acquire {
     name: String,
     lease: Duration,
 }
 
-struct Locks {
-    database: Database,
-    path: PathBuf,
-    unsynced_batches: u32,
+fn name_key(name: &[u8]) -> Vec<u8> {
+    [BY_NAME, name].concat()
 }
 
-type Tables<'a> = (Table<'a, &'static str, Lock>, Table<'a, u16, &'static [u8]>);
-
-impl Locks {
-    fn open(path: &Path) -> io::Result<Self> {
-        if !path.try_exists()? {
-            // A crash while redb creates its file would leave one that never opens.
-            let new = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-            drop(Database::create(&new).map_err(Error::other)?);
-            new.persist(path)?;
-        }
-        let database = Database::open(path).map_err(Error::other)?;
-        let locks = Self {
-            database,
-            path: path.to_owned(),
-            unsynced_batches: 0,
-        };
-        locks.write(Durability::None, |_| Ok(()))?;
-        Ok(locks)
-    }
-
-    /// Changes the tables in one transaction, and creates them if necessary.
-    fn write(
-        &self,
-        durability: Durability,
-        change: impl FnOnce(Tables<'_>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut transaction = self.database.begin_write().map_err(Error::other)?;
-        transaction.set_durability(durability);
-        let locks = transaction.open_table(LOCKS).map_err(Error::other)?;
-        change((
-            locks,
-            transaction.open_table(CHECKPOINT).map_err(Error::other)?,
-        ))?;
-        transaction.commit().map_err(Error::other)
-    }
-
-    fn read<K: redb::Key, V: redb::Value>(
-        &self,
-        table: TableDefinition<K, V>,
-    ) -> io::Result<redb::ReadOnlyTable<K, V>> {
-        let transaction = self.database.begin_read().map_err(Error::other)?;
-        transaction.open_table(table).map_err(Error::other)
-    }
+fn expiry_key(expiry: Duration, name: &[u8]) -> Vec<u8> {
+    [BY_EXPIRY, &expiry.as_nanos().to_be_bytes(), name].concat()
 }
 
-/// Returns the fencing token, unless the lock is held.
-fn try_lock(
-    locks: &mut Table<'_, &'static str, Lock>,
-    command: &Acquire,
-    context: &Context,
-) -> io::Result<Option<u64>> {
-    if command.lease > LEASE_MAX {
-        return Err(raft_node::reject("a lease may last a year at most"));
-    }
-    let is_held = |(_, expiry): Lock| expiry > context.elapsed.as_nanos();
-    if command.lease.is_zero() || context.index.is_multiple_of(SWEEP_INTERVAL) {
-        locks
-            .retain(|_, lock| is_held(lock))
-            .map_err(Error::other)?;
-    }
-    let stored = locks.get(&*command.name).map_err(Error::other)?;
-    if stored.map(|it| it.value()).is_some_and(is_held) || command.lease.is_zero() {
-        return Ok(None);
-    }
-    let lock = (context.index, (context.elapsed + command.lease).as_nanos());
-    locks.insert(&*command.name, lock).map_err(Error::other)?;
-    Ok(Some(context.index))
+fn find(rows: &Rows<'_>, name: &[u8]) -> io::Result<Option<Lock>> {
+    let decode = |bytes: Vec<u8>| postcard::from_bytes(&bytes).map_err(io::Error::other);
+    rows.get(name_key(name))?.map(decode).transpose()
 }
 
-impl StateMachine for Locks {
+fn sweep(rows: &mut Rows<'_>, now: Duration) -> io::Result<()> {
+    let expired = rows.range(BY_EXPIRY.to_vec()..expiry_key(now, b""))?;
+    for (key, name) in expired.take(SWEEP_LOCKS).collect::<io::Result<Vec<_>>>()? {
+        rows.remove(key)?;
+        rows.remove(name_key(&name))?;
+    }
+    Ok(())
+}
+
+struct Locks;
+
+impl Service for Locks {
     type Command = Acquire;
+    /// The fencing token, unless the lock is held.
     type Reply = Option<u64>;
     type Query = String;
     type Answer = Option<Lock>;
     const TICK: Option<Duration> = Some(Duration::from_millis(500));
 
-    fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
-        let (durability, unsynced_batches) = match batch.needs_sync() {
-            true => (Durability::Immediate, 0),
-            false => (Durability::None, self.unsynced_batches + 1),
-        };
-        self.unsynced_batches = unsynced_batches;
-        let mut should_shrink = false;
-        self.write(durability, |(mut locks, mut checkpoint)| {
-            let records = batch.apply(|command, context| {
-                let length = locks.len().map_err(Error::other)?;
-                let token = try_lock(&mut locks, &command, context)?;
-                should_shrink |= locks.len().map_err(Error::other)? < length / 2;
-                Ok(token)
-            })?;
-            for (key, value) in records {
-                checkpoint.insert(key, &*value).map_err(Error::other)?;
-            }
-            Ok(())
-        })?;
-        if should_shrink {
-            self.database.compact().map_err(Error::other)?;
+    fn apply(rows: &mut Rows<'_>, command: Acquire, context: &Context) -> io::Result<Option<u64>> {
+        if command.lease > LEASE_MAX {
+            return Err(raft_node::reject("a lease may last a year at most"));
         }
-        Ok(())
+        sweep(rows, context.elapsed)?;
+        let name = command.name.as_bytes();
+        let old = find(rows, name)?;
+        if command.lease.is_zero() || old.is_some_and(|it| it.expiry > context.elapsed) {
+            return Ok(None);
+        }
+        if let Some(old) = old {
+            rows.remove(expiry_key(old.expiry, name))?;
+        }
+        let lock = Lock {
+            token: context.index,
+            expiry: context.elapsed + command.lease,
+        };
+        let value = postcard::to_vec(&lock).map_err(io::Error::other)?;
+        rows.insert(name_key(name), value)?;
+        rows.insert(expiry_key(lock.expiry, name), name)?;
+        Ok(Some(lock.token))
     }
 
-    fn wants_sync(&self) -> bool {
-        self.unsynced_batches >= UNSYNCED_BATCHES_MAX
+    fn query(rows: &Rows<'_>, name: String, context: &Context) -> io::Result<Option<Lock>> {
+        Ok(find(rows, name.as_bytes())?.filter(|lock| lock.expiry > context.elapsed))
     }
 
     fn frees_space(command: &Acquire) -> bool {
         command.lease.is_zero()
     }
-
-    fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
-        let table = self.read(CHECKPOINT)?;
-        let rows = table.iter().map_err(Error::other)?;
-        let records = rows.map(|row| row.map(|(key, value)| (key.value(), value.value().to_vec())));
-        records.collect::<Result<_, _>>().map_err(Error::other)
-    }
-
-    fn query(&self, name: String) -> io::Result<Option<Lock>> {
-        let lock = self.read(LOCKS)?.get(&*name).map_err(Error::other)?;
-        Ok(lock.map(|lock| lock.value()))
-    }
-
-    fn query_at(&self, name: String, context: &Context) -> io::Result<Option<Lock>> {
-        Ok(self
-            .query(name)?
-            .filter(|(_, expiry)| *expiry > context.elapsed.as_nanos()))
-    }
-
-    fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
-        for row in self.read(LOCKS)?.iter().map_err(Error::other)? {
-            let (name, lock) = row.map_err(Error::other)?;
-            output.write(&(name.value().to_owned(), lock.value()))?;
-        }
-        Ok(())
-    }
-
-    fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()> {
-        self.write(Durability::None, |(mut locks, _)| {
-            while !input.is_at_end()? {
-                let (name, lock): (String, Lock) = input.read()?;
-                locks.insert(&*name, lock).map_err(Error::other)?;
-            }
-            Ok(())
-        })
-    }
-
-    fn clear(&mut self) -> io::Result<()> {
-        self.write(Durability::None, |(mut locks, _)| {
-            locks.retain(|_, _| false).map_err(Error::other)
-        })
-    }
-
-    fn open_scratch(&self) -> io::Result<Option<Self>> {
-        Self::open(&self.path.with_extension("scratch")).map(Some)
-    }
-
-    fn destroy(self) -> io::Result<()> {
-        std::fs::remove_file(self.path)
-    }
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (root, mut nodes, mut members) = (tempfile::tempdir()?, Vec::new(), BTreeMap::new());
+    let root = tempfile::tempdir()?;
+    let mut nodes = Vec::new();
+    let mut members = BTreeMap::new();
     for id in 1..=4 {
-        let (transport, path) = (
-            Tcp::bind("127.0.0.1:0", None)?,
-            root.path().join(id.to_string()),
-        );
+        let transport = Tcp::bind("127.0.0.1:0", None)?;
         members.insert(id, transport.local_addr().to_string());
-        let (config, disk) = (
-            Config::new("locks", id, &members[&id]),
-            DataDir::open(&path)?,
-        );
-        // The service has one group. The node opens its database again after a failure.
-        let open = move |_group| Locks::open(&path.join("locks.redb"));
+        let config = Config::new("locks", id, &members[&id]);
+        let path = root.path().join(id.to_string());
+        let disk = DataDir::open(&path)?;
+        let open = move |group| DiskMap::<Locks>::open(path.join(format!("{group}.map")));
         // At each later start, a node would call `Node::reopen`.
         nodes.push(match id {
             1 => Node::bootstrap(config, disk, transport, open).await?,
             _ => Node::join(config, disk, transport, open).await?,
         });
     }
-    let client = Client::<Locks>::new("locks", members.values(), None);
+    let client = Client::<DiskMap<Locks>>::new("locks", members.values(), None);
     let spare = members.split_off(&4);
     let group = nodes[0].create_group(1, &members).await?;
 
-    let (name, lease) = ("printer".to_owned(), Duration::from_secs(600));
-    let acquire = Acquire { name, lease };
-    let first = client.propose(1, &acquire).await?;
+    let acquire = |name: &str, lease| Acquire {
+        name: name.to_owned(),
+        lease,
+    };
+    let printer = acquire("printer", Duration::from_secs(600));
+    let first = client.propose(1, &printer).await?;
     println!("first attempt: {first:?}");
     group.move_member(1, 4, &spare[&4]).await?;
-    let second = nodes[3].group(1).propose(&acquire).await?;
+    let second = nodes[3].group(1).propose(&printer).await?;
     println!("second attempt, on the node that replaced the leader: {second:?}");
-    let read = move |locks: &Locks| locks.query(acquire.name.clone());
-    let held = nodes[1].group(1).read_engine(read).await??;
-    println!("a follower's own database says: {held:?}");
-    assert_eq!((second, held.map(|(token, _)| token)), (None, first));
+    assert!(first.is_some() && second.is_none());
+
+    let scanner = acquire("scanner", Duration::from_millis(300));
+    client.propose(1, &scanner).await?;
+    let is_free = |lock: &Option<Lock>| lock.is_none();
+    client
+        .wait_for(1, &scanner.name, Duration::MAX, is_free)
+        .await?;
+    let third = client.propose(1, &scanner).await?;
+    println!("after waiting for another lock to expire: {third:?}");
+    assert!(third > first);
     Ok(())
 }
 
 #[test]
-fn lock_survives_replica_move() {
+fn lock_survives_replica_move_and_expires() {
     main().unwrap();
 }
 
-#[tokio::test]
-async fn file_stays_small_and_a_wrong_lease_fails_only_its_command() {
-    use std::os::unix::fs::MetadataExt;
-
+#[test]
+fn expired_locks_are_deleted_and_a_wrong_lease_is_rejected() {
     let root = tempfile::tempdir().unwrap();
-    let path = root.path().join("locks.redb");
-    let transport = Tcp::bind("127.0.0.1:0", None).unwrap();
-    let members = BTreeMap::from([(1, transport.local_addr().to_string())]);
-    let config = Config::new("locks", 1, &members[&1]);
-    let disk = DataDir::open(&root).unwrap();
-    let file = path.clone();
-    let node = Node::bootstrap(config, disk, transport, move |_| Locks::open(&file));
-    let node = node.await.unwrap();
-    let group = node.create_group(1, &members).await.unwrap();
-    let take = async |name: String, lease| group.propose(&Acquire { name, lease }).await;
-    let refusal = take(String::new(), Duration::MAX).await.unwrap_err();
-    assert_eq!(refusal.to_string(), "a lease may last a year at most");
-    for count in 0..400 {
-        take((count % 10).to_string(), Duration::from_micros(1))
-            .await
-            .unwrap();
-    }
-    // Without syncs, each command would leave 24 KiB behind.
-    assert!(std::fs::metadata(path).unwrap().blocks() * 512 < 5 << 20);
+    let mut map = DiskMap::<Locks>::open(root.path().join("map")).unwrap();
+    let mut context = Context::new(1, std::time::UNIX_EPOCH, 0);
+    let take_all = |rows: &mut Rows<'_>| {
+        let mut take = |name: u32, lease| {
+            context.elapsed += Duration::from_secs(1);
+            let name = name.to_string();
+            Locks::apply(rows, Acquire { name, lease }, &context)
+        };
+        assert!(take(0, Duration::MAX).is_err());
+        (0..400).try_for_each(|name| take(name, Duration::from_millis(1)).map(drop))
+    };
+    map.update(take_all).unwrap();
+    assert_eq!(map.rows().unwrap().len(), 2);
 }

@@ -4,7 +4,7 @@
 //! its numbered blocks. `Group::backup` and `Node::restore_group` are the usual entry points.
 
 use std::fmt;
-use std::io::{self, Read, Write};
+use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use crate::disk::{Disk, Storage};
 use crate::error::prefix_error_with;
 use crate::replica::{
     CLOCK_TERMS_FROM, Execute, Failure, Replica, Save, SnapshotStore, Task, manifest_snapshot_file,
+    write_first_snapshot,
 };
 use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
 
@@ -42,17 +43,25 @@ impl PinnedSnapshot {
     ///
     /// If the snapshot is corrupt, or `output` fails.
     pub fn write_backup(&self, output: &mut dyn Write) -> io::Result<()> {
-        let files = self.store.files();
-        output.write_all(&MAGIC)?;
-        write_frame(&(self.file.last(), self.file.blocks()), output)?;
-        for block in 0..self.file.blocks() {
-            let bytes = self
-                .file
-                .read_block(&files, block)
-                .map_err(io::Error::other)?;
-            write_frame(&(block, ByteBuf::from(bytes)), output)?;
+        for number in 0..=self.file.blocks() {
+            output.write_all(&self.backup_part(number)?)?;
         }
         output.flush()
+    }
+
+    /// Returns the head of a backup, or one of its blocks. It is empty after the last one.
+    pub(crate) fn backup_part(&self, number: u64) -> io::Result<Vec<u8>> {
+        let mut part = Vec::new();
+        match number.checked_sub(1) {
+            None => write_head(self.file.last(), self.file.blocks(), &mut part)?,
+            Some(block) if block < self.file.blocks() => {
+                let bytes = self.file.read_block(&self.store.files(), block);
+                let bytes = ByteBuf::from(bytes.map_err(io::Error::other)?);
+                write_frame(&(block, bytes), &mut part)?;
+            }
+            Some(_) => {}
+        }
+        Ok(part)
     }
 
     /// Replaces the file `path` by a backup, atomically and durably.
@@ -64,6 +73,35 @@ impl PinnedSnapshot {
         };
         write().map_err(prefix_error_with(path.display()))
     }
+}
+
+/// Writes a backup of a state that no group has had, such as data from another system.
+/// `Node::restore_group` starts a group from it.
+///
+/// # Errors
+///
+/// If the state cannot be saved, or the directory of `path` cannot hold it twice.
+pub fn create<M: StateMachine>(machine: &M, path: &Path) -> io::Result<()> {
+    const BLOCK_BYTES: u64 = 256 << 10;
+    let create = || {
+        // The head of a backup has its length, so the state goes into a temporary file first.
+        let last = Position { term: 1, index: 1 };
+        let state = NewFile::create(path)?;
+        let mut output = BufWriter::new(state.file());
+        write_first_snapshot(machine, last, &mut output)?;
+        let mut state = output.into_inner()?;
+        let blocks = state.stream_position()?.div_ceil(BLOCK_BYTES);
+        state.rewind()?;
+        let backup = NewFile::create(path)?;
+        write_head(last, blocks, &mut backup.file())?;
+        for block in 0..blocks {
+            let mut bytes = Vec::new();
+            state.take(BLOCK_BYTES).read_to_end(&mut bytes)?;
+            write_frame(&(block, ByteBuf::from(bytes)), &mut backup.file())?;
+        }
+        backup.keep().map(drop)
+    };
+    create().map_err(prefix_error_with(path.display()))
 }
 
 /// A backup that was copied to a node's disk, for [`Host::create_group`](crate::host::Host).
@@ -184,7 +222,6 @@ pub fn recover<M: StateMachine>(
         Arc::new(open),
         store.clone(),
         &log.meta,
-        None,
         Activity::default(),
     );
     let mut execute = |task| {
@@ -209,6 +246,7 @@ pub fn recover<M: StateMachine>(
             needs_file: true,
             is_backup: true,
             may_reload: true,
+            reserve_bytes: 0,
             activity: Activity::default(),
         }),
         ..Task::default()
@@ -230,6 +268,11 @@ pub fn recover<M: StateMachine>(
     files.remove(&file.name())?;
     written?;
     Ok((last.term, last.index))
+}
+
+fn write_head(last: Position, blocks: u64, output: &mut dyn Write) -> io::Result<()> {
+    output.write_all(&MAGIC)?;
+    write_frame(&(last, blocks), output)
 }
 
 fn write_frame(value: &impl Serialize, output: &mut dyn Write) -> io::Result<()> {

@@ -36,31 +36,34 @@ pub struct Config {
     /// A group takes a snapshot once its log is larger than both this size and its last snapshot.
     /// Default: 16 MiB.
     pub snapshot_bytes: u64,
-    /// The size limit for the logs of all groups together, which are also kept in memory. Above the
-    /// limit, the longest logs are compacted early. At twice the limit, writes to these logs are
-    /// blocked. Default: 256 MiB.
+    /// The limit for the memory that the logs of all groups take together. Above it, the longest
+    /// logs are compacted early. At twice the limit, writes to these logs are blocked. A state in
+    /// memory may also have a log of its own size, which does not count. Default: 256 MiB.
     pub log_bytes: u64,
+    /// The limit for the replies that all groups keep for clients which have not confirmed them.
+    /// Above it, a leader releases the oldest, and a late retry of their commands ends with an
+    /// error. Default: 16 MiB.
+    pub reply_bytes: u64,
     /// The size of one segment file of the write-ahead log. Default: 4 MiB.
     pub segment_bytes: u64,
-    /// The free disk space below which only commands that delete data are accepted. Default: 128
-    /// MiB.
+    /// The free space on the volume of the log or of an engine, below which only commands that
+    /// delete data are accepted. Default: 128 MiB.
     pub reserve_bytes: u64,
     /// How long a command may be delayed so that it shares a sync with others. This applies only
     /// with eight or more concurrent commands. Default: 5 ms.
     pub commit_delay: Duration,
-    /// Whether Raft and the transport run on the runtime that calls `Node::start`, instead of on a
-    /// dedicated thread. Sharing the runtime saves two thread switches per request, but a task that
-    /// blocks then delays heartbeats. A node that shares the runtime must be shut down before it is
-    /// dropped. Default: `false`.
-    pub shares_runtime: bool,
+    /// Whether a leader answers `query_leased` without asking a quorum, while it has a lease. All
+    /// voters must set this. Each then withholds its vote for an election timeout after its
+    /// leader's last message, and after its own start. Default: `false`.
+    pub lease_reads: bool,
     /// The number of threads that run commands and queries. It also limits the concurrent queries
     /// of one group. Default: 8.
     pub workers: usize,
     /// The number of further threads that the node may start while slow commands or queries occupy
     /// all workers, so that other groups continue. Default: 256.
     pub extra_workers: usize,
-    /// The number of snapshots that are written at once. Transfers and backups each have as many
-    /// threads. Default: 4.
+    /// The number of snapshots that are written at once. Transfers, digests and backups each have
+    /// as many threads. Default: 4.
     pub background_workers: usize,
     /// How much of a group's compacted log its leader may keep on disk for members that lag, or
     /// that are fetching a snapshot. Default: 1 GiB.
@@ -80,10 +83,11 @@ impl Config {
             digest_interval: Duration::from_secs(10),
             snapshot_bytes: 16 << 20,
             log_bytes: 256 << 20,
+            reply_bytes: 16 << 20,
             segment_bytes: 4 << 20,
             reserve_bytes: 128 << 20,
             commit_delay: Duration::from_millis(5),
-            shares_runtime: false,
+            lease_reads: false,
             workers: 8,
             extra_workers: 256,
             background_workers: 4,

@@ -1,6 +1,7 @@
 //! Where a node keeps its log and its snapshots.
 
 mod original;
+mod spare_descriptors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,14 +11,19 @@ use std::path::{self, Path, PathBuf};
 use durable_files::DirLock;
 use raft_log::wal::Files;
 pub use raft_log::wal::{Storage, StorageError};
-use rustix::fs::fstatvfs;
+use rustix::fs::{StatVfs, fstatvfs, statvfs};
 
 use crate::GroupId;
 use crate::error::prefix_error_with;
 use original::MarkedLog;
+#[cfg(feature = "tokio")]
+pub(crate) use spare_descriptors::SPARE_DESCRIPTORS;
 
 /// The lock file in the subdirectory `log`, where the application has no files.
 const LOCK_FILE: &str = "raft-node.lock";
+/// The name of a marker file among the snapshots. It is created with the log, so that a lost log is
+/// not mistaken for a new one.
+pub(crate) const LOG_MARKER: &str = "has-log";
 
 /// The storage of a node: one set of named files for the log, and one for snapshots. Several
 /// threads may open a set at once, but they write different files.
@@ -32,7 +38,7 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> u64;
 
     /// Whether the files are known to be copies of those that the node has written. A copy may lack
-    /// votes and entries, so only `Node::start` accepts one.
+    /// votes and entries, so no node starts with one.
     fn is_copy(&self) -> bool {
         false
     }
@@ -54,9 +60,16 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// If it cannot be created, or another node uses it.
+    /// If it cannot be created, another node uses it, or `raft-server` has written it.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let open = |path: PathBuf| {
+            if is_of_raft_server(&path) {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "raft-server has written this directory, so it is left unchanged: import it \
+                     into a new one with `raft-kv import` or the crate `raft-server-reader`",
+                ));
+            }
             let log = path.join("log");
             durable_files::create_dir_all(&path)?;
             durable_files::create_dir_all(&log)?;
@@ -78,6 +91,11 @@ impl DataDir {
             .and_then(open)
             .map_err(prefix_error_with(path.as_ref().display()))
     }
+
+    /// Whether a node has run in this directory. A new one cannot be told from one that was wiped.
+    pub fn has_log(&self) -> bool {
+        self.path.join("snapshots").join(LOG_MARKER).exists()
+    }
 }
 
 impl Disk for DataDir {
@@ -94,14 +112,31 @@ impl Disk for DataDir {
     }
 
     fn free_bytes(&self) -> u64 {
-        // Treat the free space as unlimited if the file system reports a total size of 0.
-        let known = fstatvfs(&self.log).ok().filter(|disk| disk.f_blocks > 0);
-        known.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        available_bytes(fstatvfs(&self.log).ok())
     }
 
     fn is_copy(&self) -> bool {
         self.is_copy
     }
+}
+
+/// Returns the free space on the volume that has `path`, or `u64::MAX` if that is unknown.
+pub fn free_bytes(path: &Path) -> u64 {
+    available_bytes(statvfs(path).ok())
+}
+
+fn available_bytes(volume: Option<StatVfs>) -> u64 {
+    // Some file systems have no limit, and report a total size of 0.
+    let known = volume.filter(|it| it.f_blocks > 0);
+    known.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
+}
+
+/// Whether `raft-server` has written this directory. It has a `log` in the same container format.
+fn is_of_raft_server(path: &Path) -> bool {
+    path.join("identity").is_file()
+        && path.join("log").is_dir()
+        && !path.join("log").join(LOCK_FILE).exists()
+        && !path.join("snapshots").join(LOG_MARKER).exists()
 }
 
 /// Lists the names of each group's files among the snapshots. The groups share a directory, so a

@@ -1,8 +1,7 @@
 //! Drives one replica of one group, without I/O: the `Ready` loop of etcd and raft-rs.
 //!
 //! A [`Driver`] tracks proposals and reads, schedules the state machine's work, compares digests
-//! and guards membership changes. It prescribes no format for entries, files or connections. After
-//! each input, its owner
+//! and guards membership changes. After each input, its owner
 //!
 //! 1. calls [`Driver::begin_reads`] and [`Driver::check_health`],
 //! 2. handles each [`Event`] from [`Driver::poll`], and
@@ -25,9 +24,9 @@ use raft_log::{
     Raft, Snapshot, StateRole, Term, Time, Write,
 };
 
-pub use digests::Digest;
+pub(crate) use digests::Digest;
 use health::Health;
-pub use health::HealthMessage;
+pub(crate) use health::HealthMessage;
 use reads::Reads;
 
 /// Maximum number of entries that stay in memory after a compaction, for slow followers.
@@ -37,7 +36,7 @@ const PROMOTION_LAG_MAX: u64 = 100;
 
 /// The driver of one replica. `P` identifies the owner's proposals, and `R` its reads.
 #[derive(Debug)]
-pub struct Driver<P, R> {
+pub(crate) struct Driver<P, R> {
     raft: Raft,
     election_timeout: Time,
     follower_reads: FollowerReads,
@@ -59,7 +58,7 @@ pub struct Driver<P, R> {
 /// An action that the driver's owner must perform. Raft holds back votes and acknowledgements until
 /// the writes that they depend on are stored, so each message can be sent at once.
 #[derive(Debug)]
-pub enum Event<P, R> {
+pub(crate) enum Event<P, R> {
     /// Send this to the peer's [`Raft::receive`].
     Send(NodeId, Message),
     /// Send this to the peer's [`Driver::receive_read`].
@@ -84,22 +83,20 @@ pub enum Event<P, R> {
 
 /// Work for the state machine, in the order of the fields.
 #[derive(Debug)]
-#[non_exhaustive]
-pub struct Work<P, R> {
+pub(crate) struct Work<P, R> {
     /// A snapshot that replaces the state.
-    pub snapshot: Option<Snapshot>,
+    pub(crate) snapshot: Option<Snapshot>,
     /// Committed entries.
-    pub entries: Entries,
+    pub(crate) entries: Entries,
     /// The proposals that wait for the results of these entries, by ascending index.
-    pub proposals: Vec<(Index, P)>,
+    pub(crate) proposals: Vec<(Index, P)>,
     /// The reads to answer afterwards.
-    pub reads: Vec<R>,
+    pub(crate) reads: Vec<R>,
 }
 
 /// Why a membership change was not proposed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ChangeError {
+pub(crate) enum ChangeError {
     /// The change would remove the last voter.
     #[error("the last server cannot be removed: stop it instead")]
     LastVoter,
@@ -124,7 +121,11 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// As [`Raft::new`].
-    pub fn new(options: Options, boot: &PersistentState, now: Time) -> Result<Self, StartError> {
+    pub(crate) fn new(
+        options: Options,
+        boot: &PersistentState,
+        now: Time,
+    ) -> Result<Self, StartError> {
         let raft = Raft::new(options, boot, now)?;
         Ok(Self {
             election_timeout: options.election_timeout,
@@ -133,7 +134,7 @@ impl<P, R> Driver<P, R> {
             reads: Reads::default(),
             snapshot: None,
             entries: Entries::default(),
-            scheduled: boot.applied,
+            scheduled: boot.snapshot.last().index,
             health: Health::default(),
             role: (raft.term(), raft.role()),
             actions: Vec::new(),
@@ -142,47 +143,24 @@ impl<P, R> Driver<P, R> {
         })
     }
 
-    /// Restarts the replica from `boot`, after the driver's owner has replaced the log. This
-    /// abandons the pending proposals, and fails the reads whose read index came from the old log.
-    /// The state machine must have finished all work before the call.
-    ///
-    /// # Errors
-    ///
-    /// As [`new`](Self::new); nothing changes then.
-    pub fn reset(
-        &mut self,
-        options: Options,
-        boot: &PersistentState,
-        now: Time,
-    ) -> Result<(), StartError> {
-        let mut old = mem::replace(self, Self::new(options, boot, now)?);
-        old.abandon_proposals();
-        old.fail_all_rounds();
-        old.events
-            .retain(|event| !matches!(event, Event::Send(..) | Event::Write(_)));
-        self.set_diverged(old.has_diverged());
-        (self.reads, self.events) = (old.reads, old.events);
-        Ok(())
-    }
-
     /// Returns the Raft instance.
-    pub fn raft(&self) -> &Raft {
+    pub(crate) fn raft(&self) -> &Raft {
         &self.raft
     }
 
     /// Returns the Raft instance, to pass it messages, ticks and finished writes. Do not take its
     /// actions: [`poll`](Self::poll) does that.
-    pub fn raft_mut(&mut self) -> &mut Raft {
+    pub(crate) fn raft_mut(&mut self) -> &mut Raft {
         &mut self.raft
     }
 
     /// Whether this replica is the leader.
-    pub fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.raft.role() == StateRole::Leader
     }
 
     /// Whether `node` is in the latest membership, committed or not.
-    pub fn is_member(&self, node: NodeId) -> bool {
+    pub(crate) fn is_member(&self, node: NodeId) -> bool {
         let members = self.raft.log().membership();
         members.is_voter(node) || members.learners.contains(&node)
     }
@@ -193,7 +171,7 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// As [`Raft::propose`]. `batch` is then unchanged.
-    pub fn propose(
+    pub(crate) fn propose(
         &mut self,
         now: Time,
         batch: &mut Vec<(Arc<[u8]>, P)>,
@@ -214,7 +192,7 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// [`ChangeError`]; nothing changes then.
-    pub fn change_membership(
+    pub(crate) fn change_membership(
         &mut self,
         now: Time,
         target: &Membership,
@@ -252,7 +230,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Returns the next event.
-    pub fn poll(&mut self) -> Option<Event<P, R>> {
+    pub(crate) fn poll(&mut self) -> Option<Event<P, R>> {
         if self.events.is_empty() {
             let mut actions = mem::take(&mut self.actions);
             self.raft.actions_into(&mut actions);
@@ -316,19 +294,19 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Whether the state machine must restore a snapshot before it applies further entries.
-    pub fn must_restore(&self) -> bool {
+    pub(crate) fn must_restore(&self) -> bool {
         self.snapshot.is_some()
     }
 
     /// Whether [`take_work`](Self::take_work) would return any work.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.must_restore()
             || !self.entries.is_empty()
             || self.reads.has_ready_reads(self.scheduled)
     }
 
     /// Takes the state machine's work, which may be empty. All earlier work must have ended.
-    pub fn take_work(&mut self) -> Work<P, R> {
+    pub(crate) fn take_work(&mut self) -> Work<P, R> {
         self.observe_role();
         let count = self
             .proposals
@@ -345,7 +323,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Reports that the state machine has reached `index`, which releases further entries.
-    pub fn applied(&mut self, now: Time, index: Index) {
+    pub(crate) fn applied(&mut self, now: Time, index: Index) {
         self.raft.applied(now, index);
     }
 
@@ -366,7 +344,7 @@ impl<P, R> Driver<P, R> {
     /// # Errors
     ///
     /// As [`Raft::try_compact`].
-    pub fn compact(
+    pub(crate) fn compact(
         &mut self,
         now: Time,
         last: Position,
@@ -396,7 +374,7 @@ impl<P, R> Driver<P, R> {
 
     /// Returns the next time at which a read expires, or a health report or leadership transfer is
     /// due. Raft's own timers are in [`Raft::next_deadline`].
-    pub fn next_deadline(&self) -> Option<Time> {
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
         let read = self.reads.next_deadline().map(|(_, deadline)| deadline);
         read.into_iter().chain(self.health_deadline()).min()
     }

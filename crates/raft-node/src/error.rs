@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 use crate::{GroupId, NodeId};
 
 /// Why a request has failed. A failed command has not been applied, unless the error is
-/// [`Unknown`](Self::Unknown) or [`Failed`](Self::Failed).
+/// [`Unknown`](Self::Unknown), [`Failed`](Self::Failed) or [`AlreadyApplied`](Self::AlreadyApplied).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The request has timed out without effect, for example for lack of a leader. Try again.
     #[error("{0}")]
     Unavailable(String),
-    /// The request may have taken effect, or may still do so, at most once.
+    /// The request may have taken effect, or may still do so, at most once. Only a command from
+    /// `propose_once` can be repeated safely.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// The request is invalid, or the members' version does not support it yet.
@@ -29,6 +30,9 @@ pub enum Error {
     /// The node has no replica of this group.
     #[error("this node has no replica of group {0}: create the group, or ask one of its members")]
     NoGroup(GroupId),
+    /// An earlier `propose_once` with this ID was applied, and its reply is no longer kept.
+    #[error("{0}")]
+    AlreadyApplied(String),
 }
 
 impl Error {
@@ -42,7 +46,10 @@ impl Error {
 
     /// Whether it is certain that the failed attempt had no effect.
     pub(crate) fn is_definite(&self) -> bool {
-        !matches!(self, Self::Unknown(_) | Self::Failed(_))
+        !matches!(
+            self,
+            Self::Unknown(_) | Self::Failed(_) | Self::AlreadyApplied(_)
+        )
     }
 
     /// Converts a definite error to `Unknown`. Use this if an earlier attempt of the request may

@@ -91,8 +91,7 @@ struct Application {
 /// The state that all groups of a node share.
 struct Shared {
     config: Config,
-    /// `None` if the program does not know whether the node has run before.
-    start: Option<Start>,
+    start: Start,
     tick_interval: Option<Time>,
     release: Release,
     election_timeout: Time,
@@ -121,6 +120,10 @@ struct Shared {
     request_pool: group::RequestPool,
     /// The total size of all groups' log entries that no snapshot covers.
     log_bytes: u64,
+    /// The part of the logs' memory that counts towards `Config::log_bytes`.
+    charged_log_bytes: u64,
+    /// The total size of all groups' cached replies.
+    reply_bytes: u64,
     group_count: u64,
     /// The number of groups that had input during the last heartbeat interval.
     active_groups: u64,
@@ -161,12 +164,6 @@ impl Shared {
         let shortest = (self.election_timeout / 20).min(50_000);
         let factor = (self.active_groups / GROUPS_PER_BATCH_DELAY).clamp(1, BATCH_DELAYS_MAX);
         (shortest * factor).min(self.election_timeout / 4)
-    }
-
-    /// How much of a compacted log stays in memory, for followers that lag slightly.
-    fn catch_up_bytes(&self) -> u64 {
-        let share = self.config.log_bytes / self.group_count;
-        self.config.snapshot_bytes.min(share) / 4
     }
 
     fn is_disk_low(&self) -> bool {
@@ -217,37 +214,12 @@ impl Host {
     /// Recovers a node from `disk`, or creates it. `seed` must be random at each start. `open`
     /// creates the state machine of each group. The node's time starts at zero.
     ///
-    /// Prefer [`open_as`](Self::open_as), which does not take a lost disk for a new node.
-    ///
     /// # Errors
     ///
-    /// If the settings are invalid, or the disk belongs to another node or cannot be used.
+    /// If the settings are invalid, or the disk contradicts `start`, belongs to another node or
+    /// cannot be used.
     pub fn open<M: StateMachine>(
-        config: Config,
-        disk: Arc<dyn Disk>,
-        seed: u64,
-        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
-    ) -> Result<Self, NodeError> {
-        Self::open_with(None, config, disk, seed, open)
-    }
-
-    /// Like [`open`](Self::open), for a program that knows whether the node has run before.
-    ///
-    /// # Errors
-    ///
-    /// Also if the disk contradicts `start`.
-    pub fn open_as<M: StateMachine>(
         start: Start,
-        config: Config,
-        disk: Arc<dyn Disk>,
-        seed: u64,
-        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
-    ) -> Result<Self, NodeError> {
-        Self::open_with(Some(start), config, disk, seed, open)
-    }
-
-    pub(crate) fn open_with<M: StateMachine>(
-        start: Option<Start>,
         config: Config,
         disk: Arc<dyn Disk>,
         seed: u64,
@@ -261,7 +233,7 @@ impl Host {
             },
             tick_interval: M::TICK.map(capped_micros),
             new_replica: Box::new(move |store, meta, activity| {
-                Box::new(Replica::new(open.clone(), store, meta, start, activity))
+                Box::new(Replica::new(open.clone(), store, meta, activity))
             }),
             validate: |bytes| validate_command::<M>(bytes).map(drop),
         };
@@ -269,7 +241,7 @@ impl Host {
     }
 
     fn recover(
-        start: Option<Start>,
+        start: Start,
         config: Config,
         disk: Arc<dyn Disk>,
         mut rng: u64,
@@ -318,7 +290,6 @@ impl Host {
                     release,
                     incarnation,
                     phase.unwrap_or(Phase::Empty),
-                    start,
                 ),
                 log: LogWriter::new(log),
                 is_log_stuck: false,
@@ -342,6 +313,8 @@ impl Host {
                 validate,
                 request_pool: group::RequestPool::default(),
                 log_bytes: 0,
+                charged_log_bytes: 0,
+                reply_bytes: 0,
                 group_count: 0,
                 active_groups: 0,
                 have_members_changed: true,
@@ -553,12 +526,6 @@ impl Host {
         Some(group.status(&self.shared))
     }
 
-    /// The number of times that this node's replica of a group has had its state replaced.
-    #[cfg(feature = "tokio")]
-    pub(crate) fn loads(&self, id: GroupId) -> Option<u64> {
-        self.groups.get(&id).and_then(|group| group.loads())
-    }
-
     /// Passes on each leadership, for at most an election timeout. Then ends all requests, and
     /// saves each group's state, so that the node does not have to replay commands after an
     /// upgrade. Keep polling until [`is_stopped`](Self::is_stopped) returns `true`, or polling
@@ -605,7 +572,7 @@ impl Host {
         let is_log_stuck = busy_since.is_some_and(|at| shared.now >= at + shared.request_timeout);
         if mem::replace(&mut shared.is_log_stuck, is_log_stuck) != is_log_stuck {
             self.mark_dirty_where(|_, _| true);
-        } else if shared.log_bytes > shared.config.log_bytes {
+        } else if shared.charged_log_bytes > shared.config.log_bytes {
             self.mark_dirty_where(|group, shared| group.exceeds_budget(shared, 1));
         }
         self.handle_link_events();
@@ -623,7 +590,8 @@ impl Host {
         if mem::replace(steps, current) != current {
             *progressed_at = shared.now;
         }
-        let timeouts = match shared.snapshot_slots.is_in_use() {
+        let is_hashing = self.groups.values().any(|group| group.is_hashing());
+        let timeouts = match shared.snapshot_slots.is_in_use() || is_hashing {
             true => SAVE_TIMEOUTS,
             false => STUCK_TIMEOUTS,
         };
@@ -686,6 +654,7 @@ impl Host {
         }
         let deadline = group.step(&mut self.shared);
         if group.meta.is_destroyed {
+            group.record_reply_bytes(&mut self.shared, 0);
             self.tombstones
                 .insert(id, (group.meta, group.hard_state_with_floor()));
             self.groups.remove(&id);

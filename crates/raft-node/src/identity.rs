@@ -19,8 +19,8 @@ pub enum Start {
 
 /// Tells clusters of the same name apart.
 ///
-/// Without [`Start::Bootstrap`], several nodes of one cluster can each draw an ID, because any of
-/// them may create groups. Nodes that share a group then keep the lowest.
+/// In a cluster that an earlier release has founded without [`Start::Bootstrap`], several nodes can
+/// each have drawn an ID. Nodes that share a group then keep the lowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClusterId {
     pub(crate) source: IdSource,
@@ -31,7 +31,7 @@ pub(crate) struct ClusterId {
 pub(crate) enum IdSource {
     /// The operator has founded the cluster on one node. This ID never changes.
     Bootstrap,
-    /// An empty node has restored a backup, without being told whether it is the first.
+    /// A node of an earlier release has restored a backup, without being told that it is the first.
     Restore,
     /// The leader of a group has found that its node had no ID.
     Leader,

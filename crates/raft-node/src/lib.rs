@@ -10,7 +10,11 @@ mod activity;
 pub mod backup;
 mod codec;
 mod config;
+#[cfg(feature = "tokio")]
+mod descriptors;
 pub mod disk;
+#[cfg(feature = "disk-map")]
+pub mod disk_map;
 mod driver;
 #[doc = include_str!("../doc/engines.md")]
 pub mod engines {}
@@ -33,17 +37,19 @@ mod tcp;
 
 pub use config::Config;
 pub use disk::DataDir;
+#[cfg(feature = "disk-map")]
+pub use disk_map::{DiskMap, Rows, Service};
 pub use error::{Error, NodeError, reject};
 #[cfg(feature = "tokio")]
 pub use node::{Group, Inbox, Node, Transport};
 pub use raft_log::{self, NodeId};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use state_machine::{
-    Batch, CheckpointRecords, Context, QueryAtFn, QueryFn, SaveFn, StateMachine,
+    Batch, CheckpointRecords, Context, DigestFn, QueryAtFn, QueryFn, SaveFn, StateMachine,
 };
 pub use status::{Follower, Health, Leadership, Status};
 #[cfg(feature = "tokio")]
-pub use tcp::{Client, Tcp};
+pub use tcp::{BlockingClient, Client, Tcp};
 #[cfg(feature = "tokio")]
 pub use tcp_mesh::Security;
 

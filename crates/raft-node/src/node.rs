@@ -1,11 +1,14 @@
 //! The tokio adapter: runs a [`Host`] on threads of its own.
 
 mod batching;
+mod clock;
 mod command_queue;
 mod event_loop;
 mod group;
 mod relay;
+mod runners;
 mod transport;
+mod wait;
 mod workers;
 
 use std::collections::BTreeMap;
@@ -15,8 +18,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fmt, io, thread};
 
+use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
+use crate::descriptors::check_room_for_engine;
 use crate::disk::Disk;
 use crate::error::prefix_error_with;
 use crate::host::request::{Operation, Proposal};
@@ -24,14 +29,15 @@ use crate::host::{Host, Start};
 use crate::replica::{SnapshotStore, validate_command};
 use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup};
 pub(crate) use event_loop::Responder;
-use event_loop::{EventLoop, Executor, Handle, Input};
+use event_loop::{EventLoop, Handle, Input};
 pub use group::Group;
 pub use transport::{Inbox, Transport};
+pub(crate) use wait::wait_for;
 
 /// A running node: the replicas of any number of groups, each with a state machine `M`.
 ///
-/// By default, Raft and the transport have a thread of their own, so a busy application delays
-/// no heartbeat. Dropping the node stops it as a crash would, and blocks until running calls of
+/// Raft and the transport have threads of their own, so a busy application delays no
+/// heartbeat. Dropping the node stops it as a crash would, and blocks until running calls of
 /// state machines have returned; prefer [`shutdown`](Self::shutdown).
 ///
 /// The [crate's page](crate) has an example.
@@ -100,25 +106,6 @@ impl<M: StateMachine> Node<M> {
         Self::start_as(Start::Reopen, config, disk, transport, open).await
     }
 
-    /// Reopens the node if `disk` has a log, and otherwise creates one that may join or found a
-    /// cluster.
-    ///
-    /// Prefer [`bootstrap`](Self::bootstrap), [`join`](Self::join) and [`reopen`](Self::reopen). A
-    /// node that has lost its disk looks new to this call. If it then creates a group while no
-    /// former peer answers, it founds a second cluster.
-    ///
-    /// # Errors
-    ///
-    /// If the settings are invalid, or the disk or the transport cannot be used.
-    pub async fn start(
-        config: Config,
-        disk: impl Disk,
-        transport: impl Transport,
-        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
-    ) -> Result<Self, NodeError> {
-        Self::spawn(None, config, disk, transport, open).await
-    }
-
     async fn start_as(
         start: Start,
         config: Config,
@@ -126,7 +113,7 @@ impl<M: StateMachine> Node<M> {
         transport: impl Transport,
         open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
     ) -> Result<Self, NodeError> {
-        let node = Self::spawn(Some(start), config, disk, transport, open).await?;
+        let node = Self::spawn(start, config, disk, transport, open).await?;
         for id in node.groups().await.unwrap_or_default() {
             let group = node.group(id);
             let opened = group.submit_operation(Operation::AwaitEngine);
@@ -147,7 +134,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     async fn spawn(
-        start: Option<Start>,
+        start: Start,
         config: Config,
         disk: impl Disk,
         transport: impl Transport,
@@ -160,22 +147,18 @@ impl<M: StateMachine> Node<M> {
             describe: |bytes| Ok(Proposal::new::<M>(&validate_command::<M>(&bytes)?, bytes)),
         };
         let (report_start, started) = oneshot::channel();
-        let shared = config
-            .shares_runtime
-            .then(tokio::runtime::Handle::try_current)
-            .transpose();
-        let (shared, has_own_runtime) = (shared.map_err(io::Error::other)?, !config.shares_runtime);
+        let open = move |group| check_room_for_engine().and_then(|()| open(group));
         let run = move || {
             let (disk, transport): (Arc<dyn Disk>, _) = (Arc::new(disk), Box::new(transport));
-            let start = move || {
+            let prepare = move || {
                 let seed = getrandom::u64().map_err(io::Error::from)?;
-                let host = Host::open_with(start, config.clone(), disk.clone(), seed, open)?;
-                let runtime = Executor::new(shared)?;
-                let event_loop = runtime
-                    .block_on(async { EventLoop::new(config, host, disk, transport, inbox) })?;
+                let host = Host::open(start, config.clone(), disk.clone(), seed, open)?;
+                let runtime = Builder::new_current_thread().enable_all().build()?;
+                let runtime = Arc::new(runtime);
+                let event_loop = EventLoop::new(config, host, disk, transport, inbox, &runtime)?;
                 Ok((event_loop, runtime))
             };
-            match start() {
+            match prepare() {
                 Err(error) => drop(report_start.send(Err(error))),
                 Ok((event_loop, runtime)) => {
                     drop(report_start.send(Ok(())));
@@ -183,10 +166,11 @@ impl<M: StateMachine> Node<M> {
                 }
             }
         };
-        let thread = thread::Builder::new().name("raft".to_owned()).spawn(run)?;
-        // Keep the join handle only if the node has its own runtime. On a shared runtime, joining
-        // could block the task that the thread is waiting for.
-        let thread = has_own_runtime.then_some(thread);
+        let thread = Some(
+            thread::Builder::new()
+                .name("raft-main".to_owned())
+                .spawn(run)?,
+        );
         let node = Self {
             handle,
             ended,
@@ -200,9 +184,8 @@ impl<M: StateMachine> Node<M> {
     /// join by themselves, and answer [`Error::NoGroup`] until then. Requests wait for the first
     /// election.
     ///
-    /// Any member may repeat this call with the same node IDs. After [`start`](Self::start), a
-    /// node's first group waits up to ten election timeouts for silent members and
-    /// [peers](Config::peers), or one if it has neither, because they may know the node.
+    /// Any member may repeat this call with the same node IDs. A node's first group waits until all
+    /// its members and [peers](Config::peers) have answered, because they may know the node.
     ///
     /// # Errors
     ///

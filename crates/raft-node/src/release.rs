@@ -10,16 +10,16 @@ use serde::{Deserialize, Deserializer, Serialize, forward_to_deserialize_any};
 
 /// What a build of the application supports, or what a command requires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Release {
+pub(crate) struct Release {
     /// The version of the replicated behaviour.
-    pub version: u32,
+    pub(crate) version: u32,
     /// The number of variants of the command type, or 0 if it is not an enum.
-    pub variants: u16,
+    pub(crate) variants: u16,
 }
 
 /// Whether a command may be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Support {
+pub(crate) enum Support {
     /// All members can apply it.
     Agreed,
     /// No member is known to lack support, but the log does not record the release yet.
@@ -30,7 +30,7 @@ pub enum Support {
 
 impl Release {
     /// Whether `self` supports everything that `other` supports.
-    pub fn covers(self, other: Self) -> bool {
+    pub(crate) fn covers(self, other: Self) -> bool {
         self.intersection(other) == other
     }
 
@@ -43,7 +43,7 @@ impl Release {
     }
 
     /// Returns the lowest release that covers both `self` and `other`.
-    pub fn union(self, other: Self) -> Self {
+    pub(crate) fn union(self, other: Self) -> Self {
         Self {
             version: self.version.max(other.version),
             variants: self.variants.max(other.variants),
@@ -52,7 +52,7 @@ impl Release {
 
     /// Checks whether all members support the release `self` that a command requires, using the
     /// release recorded in the log and the releases that members have announced.
-    pub fn support(
+    pub(crate) fn support(
         self,
         agreed: Option<Self>,
         mut members: impl Iterator<Item = (NodeId, Self)>,
@@ -70,7 +70,7 @@ impl Release {
     /// Returns the release that a leader running `self` should record in the log. Returns `None` if
     /// some member supports no more than `agreed`, or if a follower's release is unknown, which is
     /// indicated by a `None` in `followers`.
-    pub fn next_record(
+    pub(crate) fn next_record(
         self,
         agreed: Option<Self>,
         mut followers: impl Iterator<Item = Option<Self>>,
@@ -84,7 +84,7 @@ impl Release {
 }
 
 /// The number of variants of `T`, or 0 if it is not an enum.
-pub fn count_variants<'de, T: Deserialize<'de>>() -> u16 {
+pub(crate) fn count_variants<'de, T: Deserialize<'de>>() -> u16 {
     // Probe each variant index, because serde's list of variant names also includes aliases.
     let is_missing = |index: &u16| {
         let mut exists = false;

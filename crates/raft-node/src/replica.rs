@@ -6,6 +6,7 @@ mod digest;
 mod entry;
 mod file;
 mod load;
+mod named;
 mod ownership;
 mod save;
 mod sessions;
@@ -21,15 +22,14 @@ use schema_codec::MessageCodec;
 use crate::activity::Activity;
 use crate::codec::EncodedResult;
 use crate::driver::Digest;
-use crate::identity::Start;
 use crate::shared_log::GroupMeta;
 use crate::{Batch, Context, Error, GroupId, StateMachine, codec};
 use applied::{Applied, EntryBatch, Proposals};
 pub(crate) use applied::{CLOCK_TERMS_FROM, Replicated};
+pub(crate) use digest::DigestJob;
 pub(crate) use entry::{Commands, EntryKind};
 pub(crate) use file::{SnapshotStore, manifest_snapshot_file};
-use ownership::Ownership;
-pub(crate) use save::{Save, Saved};
+pub(crate) use save::{Save, Saved, write_first_snapshot};
 pub(crate) use sessions::CommandId;
 
 /// Creates the state machine of a group.
@@ -61,6 +61,8 @@ pub(crate) struct Task {
     pub(crate) reads: Vec<Read>,
     pub(crate) visits: Vec<(u64, Visitor)>,
     pub(crate) save: Option<Save>,
+    /// Whether to name the oldest cached replies in `Results::releases`.
+    pub(crate) sheds_replies: bool,
 }
 
 #[derive(Default)]
@@ -72,7 +74,15 @@ pub(crate) struct Results {
     /// The reads that are left to the concurrent reader.
     pub(crate) reads: Vec<Read>,
     pub(crate) digests: Vec<Digest>,
+    pub(crate) digest_job: Option<DigestJob>,
     pub(crate) has_checked: bool,
+    /// Whether the engine has just resumed a state that a quorum has shared before the restart.
+    pub(crate) is_verified: bool,
+    /// The free space on the engine's volume.
+    pub(crate) free_bytes: u64,
+    /// The size of the cached replies.
+    pub(crate) reply_bytes: u64,
+    pub(crate) releases: Vec<CommandId>,
     /// Whether the state machine is known to keep its state in its own files.
     pub(crate) is_database: bool,
     /// The size of the state, if a digest has measured it.
@@ -109,18 +119,36 @@ pub(crate) enum Failure {
     #[error("this node cannot apply the log ({0}): upgrade it")]
     Outdated(String),
     #[error(
-        "`apply` has failed at command {0}: {1}. If every replica fails there, make `apply` reply \
-         or `reject` the command instead, and restart"
+        "`apply` has failed at command {0}: {1}. Repair the storage if that has failed. If the \
+         command is at fault, make `apply` reply or `reject` it instead, and restart"
     )]
     Apply(u64, io::Error),
+    #[error("the storage engine's volume is full ({0}): free some space")]
+    Full(io::Error),
     #[error("the state machine has failed: {0}")]
     Machine(#[from] io::Error),
 }
 
 impl Failure {
+    fn of_command(index: u64, error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::StorageFull => Self::Full(error),
+            _ => Self::Apply(index, error),
+        }
+    }
+
     fn mismatch(message: &str) -> Self {
         io::Error::other(message).into()
     }
+}
+
+/// Where a replica's state has last come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// A snapshot, or the empty state.
+    Snapshot,
+    Engine,
+    EngineOfEarlierVersion,
 }
 
 pub(crate) struct Replica<M: StateMachine> {
@@ -128,16 +156,17 @@ pub(crate) struct Replica<M: StateMachine> {
     store: SnapshotStore,
     /// A digest that was recorded before the restart, and that the replayed state must match.
     expected: Option<Digest>,
-    ownership: Ownership,
+    /// As `GroupMeta::predecessor`.
+    predecessor: Option<u64>,
+    origin: Origin,
     /// This field precedes `machine`, so that it is dropped first.
     reader: Option<Reader>,
     /// The state machine, or `None` before the first task and after a failure.
     machine: Option<M>,
     applied: Applied<M>,
     answers: MessageCodec<M::Answer>,
-    /// The result of the latest `StateMachine::persist`.
-    persists: Option<bool>,
-    has_unpersisted_changes: bool,
+    /// Whether the engine has shown that it returns the records which it gets.
+    stores_records: bool,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -145,24 +174,19 @@ impl<M: StateMachine> Replica<M> {
         open: Open<M>,
         store: SnapshotStore,
         meta: &GroupMeta,
-        start: Option<Start>,
         activity: Activity,
     ) -> Self {
         Self {
             open,
             store,
             expected: meta.verified,
-            ownership: Ownership {
-                predecessor: meta.predecessor,
-                has_used_engine: meta.verified.is_some(),
-                needs_proof: start.is_some(),
-            },
+            predecessor: meta.predecessor,
+            origin: Origin::Snapshot,
             reader: None,
             machine: None,
             applied: Applied::new(meta.replica_id, activity),
             answers: MessageCodec::default(),
-            persists: None,
-            has_unpersisted_changes: false,
+            stores_records: false,
         }
     }
 
@@ -179,21 +203,11 @@ impl<M: StateMachine> Replica<M> {
             Some(machine) => machine,
         };
         self.apply(&mut machine, &task.entries, task.proposals, results)?;
-        results.is_database = self.applied.takes_batches || self.persists == Some(true);
+        results.is_database = self.applied.takes_batches;
+        results.is_verified = is_loading && self.resumes_verified_state();
         if task.recheck && self.applied.digest.is_some() && !results.has_checked {
             results.has_checked = true;
-            self.checked_digest(&machine)?;
-        }
-        // An engine with `persist` shows its writes to other readers only once it has committed.
-        let has_other_readers =
-            self.reader.is_some() || task.reads.iter().any(|(_, query)| query.is_none());
-        if self.has_unpersisted_changes
-            && self.persists != Some(false)
-            && !self.applied.takes_batches
-            && (has_other_readers || machine.wants_sync())
-        {
-            let digest = self.checked_digest(&machine)?;
-            self.persist(&mut machine, digest)?;
+            self.begin_digest(&machine, false)?;
         }
         match self.reader {
             Some(_) => results.reads = task.reads,
@@ -207,13 +221,16 @@ impl<M: StateMachine> Replica<M> {
         if is_loading {
             results.reader = self.reader.clone();
         }
+        if task.sheds_replies {
+            results.releases = self.applied.sessions.oldest_releases();
+        }
+        results.free_bytes = machine.free_bytes();
         self.machine = Some(machine);
         Ok(())
     }
 
     /// Prepares a state machine that has just got its state.
     fn begin_service(&mut self, machine: &mut M) -> Result<(), Failure> {
-        self.has_unpersisted_changes = true;
         self.commit_checkpoint(machine, false)?;
         self.reader = machine.concurrent_reader_at()?.map(|answer| {
             let read = move |query: &[u8], context: &Context| {
@@ -239,11 +256,13 @@ impl<M: StateMachine> Replica<M> {
         let proposals = &mut proposals.into_iter().peekable();
         // A digest reads the committed state, so its entry ends a batch.
         let is_digest = |entry: &Entry| EntryKind::Digest.is_kind_of(entry);
+        let latest_digest = entries.iter().rfind(|it| is_digest(it)).map(|it| it.at);
         for batch in entries.split_inclusive(is_digest) {
-            let last_command = self.applied.state.last_command;
             self.commit(machine, batch, proposals, false, results)?;
-            self.has_unpersisted_changes |= self.applied.state.last_command != last_command;
-            if batch.last().is_some_and(is_digest) && !self.applied.state.is_deleted {
+            if let Some(last) = batch.last().filter(|it| is_digest(it))
+                && !self.applied.state.is_deleted
+                && self.needs_digest_at(last.at.index, Some(last.at) == latest_digest)
+            {
                 self.take_digest(machine, results)?;
             }
         }
@@ -271,7 +290,6 @@ impl<M: StateMachine> Replica<M> {
             results,
             outcome: None,
         };
-        let needs_sync = needs_sync || machine.wants_sync();
         let returned = machine.apply_batch(Batch::new(&mut batch, needs_sync));
         match (batch.outcome, returned) {
             (Some(Err(failure)), _) => Err(failure),
@@ -313,7 +331,9 @@ impl<M: StateMachine> Execute for Replica<M> {
         results.failure = catch_panic(|| self.run(task, &mut results)).err();
         if results.failure.is_some() {
             self.reader = None;
+            results.digest_job = None;
         }
+        results.reply_bytes = self.applied.sessions.reply_bytes;
         results.state = self.applied.state;
         results
     }

@@ -19,16 +19,13 @@ use raft_log::wal::{Wal, WalError};
 use raft_log::{Entry, Payload, PersistentState, Position, Snapshot, Write};
 use rustc_hash::FxHashMap;
 
-use crate::disk::{Disk, Prefixed};
+use crate::disk::{Disk, LOG_MARKER, Prefixed};
 use crate::identity::Start;
 use crate::{Config, GroupId, NodeError};
 use records::{Commit, MAGIC_2, Record};
 pub(crate) use records::{GroupLog, GroupMeta, NodeMeta, PeerMeta, Removal};
 pub(crate) use recovery::read;
 
-/// The name of a marker file among the snapshots. It is created with the log, so that a lost log is
-/// not mistaken for a new one.
-const MARKER: &str = "has-log";
 /// The name of the marker file that [`retire`] creates among the snapshots.
 const RETIRED: &str = "recovered";
 const COPY: &str = "the data directory is a copy, which may lack acknowledged writes: replace this \
@@ -92,12 +89,12 @@ impl SharedLog {
     pub(crate) fn open(
         disk: &dyn Disk,
         config: &Config,
-        start: Option<Start>,
+        start: Start,
         new_dir_id: u64,
     ) -> Result<Self, NodeError> {
         let segment_bytes = config.segment_bytes;
         let names = disk.snapshots().list()?;
-        let has_marker = names.iter().any(|name| name == MARKER);
+        let has_marker = names.iter().any(|name| name == LOG_MARKER);
         let refuse = |cause: &str| Err(NodeError::Config(cause.to_owned()));
         if names.iter().any(|name| name == RETIRED) {
             return refuse(
@@ -107,13 +104,10 @@ impl SharedLog {
             );
         }
         if disk.is_copy() {
-            match start {
-                Some(_) => return refuse(COPY),
-                None => log::warn!("node {}: {COPY}", config.id),
-            }
+            return refuse(COPY);
         }
         let (wal, mut contents) = match Wal::open(Prefixed::for_log(disk), segment_bytes) {
-            Err(WalError::Empty) if !has_marker && start == Some(Start::Reopen) => {
+            Err(WalError::Empty) if !has_marker && start == Start::Reopen => {
                 return refuse(
                     "the data directory has no log: mount this node's volume, or if it is lost, \
                      let a node with a new ID join the cluster and replace this one",
@@ -146,7 +140,7 @@ impl SharedLog {
         }
         node.starts += 1;
         let is_member = contents.groups.values().any(GroupLog::has_taken_part);
-        if is_member && start == Some(Start::Bootstrap) {
+        if is_member && start == Start::Bootstrap {
             return refuse(
                 "the data directory already belongs to a cluster, which is bootstrapped only \
                  once: reopen the node instead",
@@ -177,7 +171,7 @@ impl SharedLog {
         log.add_image(None);
         log.write()?;
         if !has_marker {
-            create_marker(disk, MARKER)?;
+            create_marker(disk, LOG_MARKER)?;
         }
         Ok(log)
     }

@@ -29,6 +29,9 @@ pub struct SnapshotWriter<'a> {
     pub(crate) bytes: u64,
     /// Whether `digest` covers a value with a flattened map.
     pub(crate) has_flattened_map: bool,
+    /// Whether each value is decoded again. That takes longer than to encode it, and as much memory
+    /// as the state.
+    pub(crate) reads_back: bool,
     activity: Option<&'a Activity>,
 }
 
@@ -47,6 +50,7 @@ impl<'a> SnapshotWriter<'a> {
             digest: 0,
             bytes: 0,
             has_flattened_map: false,
+            reads_back: true,
             activity,
         }
     }
@@ -59,15 +63,18 @@ impl<'a> SnapshotWriter<'a> {
     ///
     /// If the disk fails, or the type cannot read the value back.
     pub fn write<T: Serialize + DeserializeOwned>(&mut self, value: &T) -> io::Result<()> {
-        let bytes = match self.output {
-            Some(_) => schema_codec::to_bytes(slice::from_ref(value)),
-            None => schema_codec::to_comparable_bytes(value).map(|bytes| match bytes {
-                Comparable::Canonical(bytes) => bytes,
-                Comparable::Sorted(bytes) => {
-                    self.has_flattened_map = true;
-                    bytes
-                }
-            }),
+        let mut comparable = |bytes| match bytes {
+            Comparable::Canonical(bytes) => bytes,
+            Comparable::Sorted(bytes) => {
+                self.has_flattened_map = true;
+                bytes
+            }
+        };
+        let bytes = match (&self.output, self.reads_back) {
+            (Some(_), true) => schema_codec::to_bytes(slice::from_ref(value)),
+            (Some(_), false) => schema_codec::to_bytes_unchecked(slice::from_ref(value)),
+            (None, true) => schema_codec::to_comparable_bytes(value).map(&mut comparable),
+            (None, false) => schema_codec::to_comparable_bytes_unchecked(value).map(comparable),
         };
         let bytes = bytes.map_err(io::Error::other)?;
         self.digest = XxHash3_64::oneshot_with_seed(self.digest, &bytes);

@@ -15,6 +15,9 @@ pub use batch::{Batch, CheckpointRecords};
 /// A function that writes a frozen view of the state; see [`StateMachine::save_in_background`].
 pub type SaveFn = Box<dyn FnOnce(&mut SnapshotWriter<'_>) -> io::Result<()> + Send>;
 
+/// A function that hashes a frozen view of the state; see [`StateMachine::digest_in_background`].
+pub type DigestFn = Box<dyn FnOnce() -> io::Result<u64> + Send>;
+
 /// A function that answers queries on any thread; see [`StateMachine::concurrent_reader`].
 pub type QueryFn<Query, Answer> = Box<dyn Fn(Query) -> io::Result<Answer> + Send + Sync>;
 
@@ -28,6 +31,7 @@ pub type QueryAtFn<Query, Answer> =
 /// [`apply`](Self::apply): at each start, the node calls [`clear`](Self::clear) and rebuilds the
 /// state from its own snapshot and log. A database implements [`apply_batch`](Self::apply_batch)
 /// and [`checkpoint_records`](Self::checkpoint_records), and continues from its own files.
+/// `DiskMap` is such a database, ready for use.
 ///
 /// # Errors
 ///
@@ -37,7 +41,7 @@ pub type QueryAtFn<Query, Answer> =
 pub trait StateMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
-    /// The result of a command. It is kept for a while to answer retries.
+    /// The result of a command. It is kept to answer retries, until its client has received it.
     type Reply: Serialize + DeserializeOwned + Send;
     /// A request that only reads the state.
     type Query: Serialize + DeserializeOwned;
@@ -88,11 +92,14 @@ pub trait StateMachine: Send + 'static {
         Ok(Vec::new())
     }
 
-    /// Whether the engine should make its state durable, although the node's log does not need that
-    /// yet. The next batch then [needs a sync](Batch::needs_sync), or the node calls
-    /// [`persist`](Self::persist). Use this if the engine reclaims space only when it syncs.
-    fn wants_sync(&self) -> bool {
-        false
+    /// Returns the free space on the engine's volume, for example from
+    /// [`disk::free_bytes`](crate::disk::free_bytes). The node asks after each batch. Below
+    /// [`reserve_bytes`](crate::Config::reserve_bytes), it accepts only commands that
+    /// [free space](Self::frees_space).
+    ///
+    /// An engine on the volume of the node's log does not need this.
+    fn free_bytes(&self) -> u64 {
+        u64::MAX
     }
 
     /// Answers a query. An error or a panic fails only this query.
@@ -152,8 +159,7 @@ pub trait StateMachine: Send + 'static {
     where
         Self: Sized,
     {
-        self.clear()?;
-        self.persist(&[]).map(drop)
+        self.clear()
     }
 
     /// Returns the lowest [`VERSION`](Self::VERSION) that can apply this command. The command is
@@ -184,22 +190,13 @@ pub trait StateMachine: Send + 'static {
         Ok(None)
     }
 
-    /// Atomically makes the state and `checkpoint` durable, and returns `true`. After a crash, the
-    /// engine must have **exactly the state of the last such call**, without any later write.
+    /// Freezes the state, for example in a read transaction, so that commands need not wait for a
+    /// digest that reads all of it. The returned function runs on another thread, in place of
+    /// [`digest`](Self::digest).
     ///
-    /// If the engine implements this method, the node resumes from the engine's state at startup,
-    /// and compacts its log without copying the state. An engine that does not match its checkpoint
-    /// is rebuilt, if necessary from the leader.
-    ///
-    /// Prefer [`apply_batch`](Self::apply_batch), which replaces this method. It needs no open
-    /// transaction, and no digest before a direct read.
-    fn persist(&mut self, _checkpoint: &[u8]) -> io::Result<bool> {
-        Ok(false)
-    }
-
-    /// Returns the checkpoint that was passed to the last [`persist`](Self::persist), if there was
-    /// one.
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
+    /// A database with neither kind of digest is hashed through
+    /// [`save_in_background`](Self::save_in_background), if it has that.
+    fn digest_in_background(&self) -> io::Result<Option<DigestFn>> {
         Ok(None)
     }
 }

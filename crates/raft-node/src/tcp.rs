@@ -1,5 +1,6 @@
 //! The default transport: one TCP connection to each peer, and one port for peers and clients.
 
+mod blocking;
 mod client;
 mod listener;
 mod stream;
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::error::prefix_error_with;
 use crate::{Inbox, Transport};
+pub use blocking::BlockingClient;
 pub use client::Client;
 use stream::{Connection, Role, write_frames};
 

@@ -1,6 +1,8 @@
 //! The integration tests. They form one binary, which links faster than one binary per file.
 
 mod corruption;
+#[cfg(all(feature = "disk-map", feature = "tokio"))]
+mod disk_map;
 mod engines;
 mod groups;
 mod health;
@@ -8,6 +10,7 @@ mod members;
 mod operator;
 mod outdated_peers;
 mod random_faults;
+mod requests;
 mod resources;
 mod rolling_upgrade;
 mod sim;

@@ -13,7 +13,7 @@ fn damage_to_any_file_is_repaired_or_refused() {
     for seed in 0..test_support::sized(20, 1_000) {
         let mut sim = sim::with_group(seed, 3, |node| {
             node.config.snapshot_bytes = 600;
-            sim::engine(node).is_durable = seed % 2 == 0;
+            sim::engine(node).takes_batches = seed % 2 == 0;
         });
         let (victim, writes, truncates) =
             (1 + sim.random(2), 5 + sim.random(15), sim.random(3) == 0);
@@ -242,11 +242,11 @@ fn divergence_survives_upgrade_and_is_cleared_by_readding_the_member() {
 
 #[test]
 fn replica_does_not_serve_local_reads_if_corrupted_during_an_upgrade() {
-    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).is_durable = true);
+    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).takes_batches = true);
     sim.swap(1, 7);
     sim.run_for(SECOND);
     sim.shut_down(3);
-    sim.engine(3).persisted.get_mut(&1).unwrap().0.account.0 ^= 64;
+    sim.engine(3).committed.get_mut(&1).unwrap().0.account.0 ^= 64;
     sim.node(3).application.version = 2;
     sim.start(3);
     sim.run_for(30 * SECOND);
@@ -278,7 +278,7 @@ fn backup_excludes_diverged_state_when_digests_are_slow() {
 
 #[test]
 fn diverged_engine_is_rebuilt_after_a_restart() {
-    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).is_durable = true);
+    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).takes_batches = true);
     sim.engine(3).extra_fee = 5;
     sim.swap(1, 7);
     sim.run_for(13 * SECOND);

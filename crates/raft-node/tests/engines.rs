@@ -93,36 +93,56 @@ fn records_of_a_batch_do_not_grow_with_the_sessions() {
 }
 
 #[test]
-fn engine_moves_from_persist_to_batches() {
-    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).is_durable = true);
-    sim.swap(1, 7);
-    sim.run_for(SECOND);
-    (1..=3).for_each(|id| sim.shut_down(id));
-    for id in 1..=3 {
-        sim.engine(id).takes_batches = true;
-        sim.start(id);
+fn direct_read_after_read_index_is_fresh() {
+    let mut sim = with_batches(3);
+    for (value, id) in (1..=6).zip([1, 2, 3].into_iter().cycle()) {
+        sim.swap(1, value);
+        sim.call(id, 1, Request::read_index()).unwrap();
+        assert_eq!(sim.engine(id).committed[&1].0.account, (value, value));
     }
-    assert_eq!((sim.swap(2, 8), sim.engine(2).loads), ((7, 1), 0));
 }
 
 #[test]
-fn direct_read_after_read_index_is_fresh() {
-    for takes_batches in [false, true] {
-        let mut sim = sim::with_group(0, 3, |node| {
-            let mut engine = sim::engine(node);
-            (engine.is_durable, engine.takes_batches) = (true, takes_batches);
-        });
-        for (value, id) in (1..=6).zip([1, 2, 3].into_iter().cycle()) {
-            sim.swap(1, value);
-            sim.call(id, 1, Request::read_index()).unwrap();
-            let engine = sim.engine(id);
-            let visible = match takes_batches {
-                true => &engine.committed[&1].0,
-                false => &engine.persisted[&1].0,
-            };
-            assert_eq!(visible.account, (value, value));
-        }
+fn neither_a_compaction_nor_a_start_reads_the_engine() {
+    let mut sim = sim::with_group(0, 3, |node| {
+        node.config.snapshot_bytes = 1_000;
+        node.config.digest_interval *= 1_000;
+        sim::engine(node).takes_batches = true;
+    });
+    sim.swap(1, 0);
+    sim.run_for(5 * SECOND);
+    let scans = |sim: &Sim| [1, 2, 3].map(|id| sim.engine(id).saves);
+    let before = scans(&sim);
+    for _round in 0..3 {
+        let compacted = sim.status(2, 1).unwrap().snapshot;
+        (1..=100).for_each(|value| _ = sim.swap(1, value));
+        sim.run_for(SECOND);
+        assert!(sim.status(2, 1).unwrap().snapshot > compacted);
+        sim.shut_down(2);
+        sim.lose_power(3);
+        (2..=3).for_each(|id| sim.start(id));
     }
+    assert_eq!(sim.read(3, 1), Ok((100, 301)));
+    assert_eq!(scans(&sim), before);
+}
+
+#[test]
+fn slow_digests_take_a_twentieth_of_the_time_and_delay_no_command() {
+    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).takes_batches = true);
+    // An even group can freeze its state.
+    sim.create(1, 2, &[1, 2, 3]).unwrap();
+    (1..=3).for_each(|id| sim.engine(id).save_time = 5 * SECOND);
+    let before = sim.engine(1).saves;
+    for value in 0..600 {
+        let started = sim.now;
+        sim.call(1, 2, propose(&Command::Swap(value))).unwrap();
+        assert!(sim.now - started < SECOND / 2);
+        sim.run_for(SECOND);
+    }
+    // The first two digests measure the time.
+    let digests = sim.engine(1).saves - before;
+    assert!((4..=2 + 600 / 100 + 1).contains(&digests), "{digests}");
+    assert!(sim.status(1, 2).unwrap().verified > 400);
 }
 
 #[test]
@@ -156,10 +176,10 @@ fn slow_query_delays_neither_commands_nor_other_queries() {
 
 #[test]
 fn snapshot_that_does_not_load_is_no_backup_and_replaces_no_log() {
-    for kind in ["in memory", "persist", "batches"] {
+    for kind in ["in memory", "batches"] {
         let mut sim = sim::with_group(0, 3, |node| {
             let mut engine = sim::engine(node);
-            (engine.is_durable, engine.takes_batches) = (kind == "persist", kind == "batches");
+            engine.takes_batches = kind == "batches";
             engine.load_forgets_fees = true;
         });
         sim.swap(1, 7);

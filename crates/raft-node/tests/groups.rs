@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft_node::host::Request;
+use raft_node::host::{Request, Start};
 use raft_node::{Error, backup};
 
 use crate::sim::machine::{Command, Machine};
@@ -108,6 +108,8 @@ fn different_groups_with_the_same_id_do_not_merge() {
 
 pub(crate) fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
     let mut sim = sim::stopped(1, 3);
+    sim.node(1).start = Start::Join;
+    sim.node(2).start = Start::Bootstrap;
     let imported = backup::import(Arc::new(sim.node(2).disk.clone()), 1, 99, 0, &mut bytes)?;
     (1..=3).for_each(|id| sim.start(id));
     let members = sim.addresses(&[1, 2, 3]);
@@ -119,7 +121,7 @@ pub(crate) fn restore(mut bytes: &[u8]) -> std::io::Result<Sim> {
 
 #[test]
 fn backup_restores_a_new_cluster_unless_it_is_damaged() {
-    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).is_durable = true);
+    let mut sim = sim::with_group(0, 3, |node| sim::engine(node).takes_batches = true);
     sim.swap(1, 7);
     sim.call(3, 1, Request::read_index()).unwrap();
     let (snapshot, mut bytes) = (
@@ -217,7 +219,7 @@ fn create_group_cannot_add_members_to_an_existing_group() {
     assert_error(sim.call(2, 0, propose(&Command::Swap(8))), "add_member");
 
     sim.swap(1, 7);
-    sim.create(4, 1, &[1, 2, 4]).unwrap();
+    assert_error(sim.create(4, 1, &[1, 2, 4]), "belongs to no cluster");
     assert_error(
         sim.call(1, 1, Request::move_member(33, 4, "node-4")),
         "33 is no member",

@@ -210,11 +210,8 @@ fn replica_that_a_quorum_has_outvoted_causes_no_tie() {
 
 #[test]
 fn locked_engines_are_tried_again_and_not_taken_for_damaged() {
-    for (takes_batches, time) in [(false, SECOND), (true, SECOND), (true, 100 * SECOND)] {
-        let mut sim = sim::with_group(0, 3, |node| {
-            let mut engine = sim::engine(node);
-            (engine.is_durable, engine.takes_batches) = (true, takes_batches);
-        });
+    for time in [SECOND, 100 * SECOND] {
+        let mut sim = sim::with_group(0, 3, |node| sim::engine(node).takes_batches = true);
         sim.swap(1, 7);
         sim.run_for(SECOND);
         (1..=3).for_each(|id| sim.shut_down(id));

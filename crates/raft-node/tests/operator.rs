@@ -26,8 +26,6 @@ type Volumes = (Contents, Volume);
 
 struct Site {
     sim: Cluster<Service>,
-    /// Whether the program tells bootstrapping, joining and reopening apart.
-    is_strict: bool,
     founders: Vec<NodeId>,
     /// The number of each open command and when it was sent, by token.
     open: BTreeMap<u64, (u64, u64)>,
@@ -47,7 +45,6 @@ impl Site {
             node.config.snapshot_bytes = snapshot_bytes;
         }
         let mut site = Self {
-            is_strict: seed.is_multiple_of(2),
             founders: MEMBERS[..sim.pick(&[1, 3])].to_vec(),
             sim,
             open: BTreeMap::new(),
@@ -72,7 +69,7 @@ impl Site {
     }
 
     fn start(&mut self, id: NodeId, start: Start) {
-        self.sim.node(id).application.start = self.is_strict.then_some(start);
+        self.sim.node(id).start = start;
         self.sim.start(id);
     }
 

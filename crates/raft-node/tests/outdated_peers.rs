@@ -32,7 +32,7 @@ fn is_answered(packet: &[u8]) -> Result<bool, NodeError> {
     let config = Config::new("test", 1, "node-1");
     let disk = Arc::new(SimDisk::default());
     let open = Machine::<1>::opener(Arc::default());
-    let mut host = Host::open_as(Start::Bootstrap, config, disk, 1, open)?;
+    let mut host = Host::open(Start::Bootstrap, config, disk, 1, open)?;
     host.receive(packet);
     let mut outputs = Vec::new();
     host.poll(&mut outputs)?;

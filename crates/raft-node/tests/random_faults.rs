@@ -8,7 +8,7 @@ use raft_node::host::Request;
 use raft_node::{Error, GroupId, NodeError, NodeId};
 
 use crate::sim::machine::{Account, Command, Machine, Specification};
-use crate::sim::{self, MS, SECOND, Sim, Steps, propose, put_request};
+use crate::sim::{self, MS, SECOND, Sim, Steps, put_request};
 
 const NODES: u64 = 5;
 const GROUPS: u64 = 3;
@@ -33,17 +33,12 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut sim = sim::stopped(seed, NODES);
         for id in 1..=NODES {
-            let (is_durable, sizes) = (
-                sim.random(2) == 0,
-                sim.pick(&[(2_000, 1 << 20), (1 << 20, 8_000), (1 << 20, 1 << 20)]),
-            );
+            let sizes = sim.pick(&[(2_000, 1 << 20), (1 << 20, 8_000), (1 << 20, 1 << 20)]);
             let takes_batches = sim.random(2) == 0;
-            let mut engine = sim.engine(id);
-            (engine.is_durable, engine.takes_batches) =
-                (is_durable && !takes_batches, takes_batches);
-            drop(engine);
+            sim.engine(id).takes_batches = takes_batches;
             let config = &mut sim.node(id).config;
             (config.snapshot_bytes, config.log_bytes) = sizes;
+            config.lease_reads = seed % 2 == 1;
             sim.start(id);
         }
         for group in 1..=GROUPS {
@@ -53,6 +48,8 @@ impl Run {
                 &[1, 2, 3, 4][..if group == 1 { 4 } else { 3 }],
             )
             .unwrap();
+            // A node creates a group only once it belongs to the cluster.
+            sim.run_for(SECOND);
         }
         let (open, history, unknown, observed) = Default::default();
         Self {
@@ -66,10 +63,15 @@ impl Run {
     }
 
     fn invoke(&mut self, node: NodeId, group: GroupId, value: Option<u64>) {
-        let request = value.map_or_else(
-            || Request::query::<Machine<1>>(&()).unwrap(),
-            |value| propose(&Command::Swap(value)),
-        );
+        let request = match (value, self.sim.random(3) == 0) {
+            (None, false) => Request::query::<Machine<1>>(&()),
+            (None, true) => Request::query_leased::<Machine<1>>(&()),
+            (Some(value), false) => Request::propose::<Machine<1>>(&Command::Swap(value)),
+            (Some(value), true) => {
+                Request::propose_once::<Machine<1>>(&value.to_le_bytes(), &Command::Swap(value))
+            }
+        };
+        let request = request.unwrap();
         let token = self.sim.submit(node, group, request);
         self.history.invoke(token, (group, value)).unwrap();
         self.open.insert(token, (group, value));

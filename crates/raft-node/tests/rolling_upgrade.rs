@@ -15,7 +15,6 @@ use clients::Clients;
 use programs::Release::{New, Old};
 use programs::{Process, Release};
 
-/// The first group is in memory, and the second uses `persist`.
 const GROUPS: [u64; 2] = [1, 2];
 /// Three nodes start the cluster, and four replace others.
 const NODES: usize = 7;
@@ -156,22 +155,53 @@ impl Drop for Cluster {
 
 #[test]
 #[ignore = "long test"]
-fn long_rolling_upgrade_is_linearizable_and_loses_nothing() {
+fn long_rolling_upgrade_and_lease_reads_are_linearizable_and_lose_nothing() {
     require!("git-history", programs::find_history());
     programs::build();
-    upgrade(Cluster::new());
+    upgrade(Cluster::new(), "in-memory");
+    read_under_leases(Cluster::new());
 
     require!(program "openssl");
     let with_tls = Cluster::new();
     let (host, _) = with_tls.addresses[0].rsplit_once(':').unwrap();
     openssl_credentials(with_tls.directory.path(), &format!("IP:{host}"));
-    upgrade(with_tls);
+    fs::write(with_tls.directory.path().join("database"), "").unwrap();
+    upgrade(with_tls, "database");
 }
 
-fn upgrade(mut cluster: Cluster) {
+fn history_file(name: &str) -> PathBuf {
+    programs::build_directory().join(format!("{name}.history"))
+}
+
+/// Pauses and kills each leader in turn.
+fn read_under_leases(mut cluster: Cluster) {
+    fs::write(cluster.directory.path().join("leases"), "").unwrap();
+    (1..=3).for_each(|node| cluster.start(node, New));
+    cluster.ask_groups(1, "create", &cluster.addresses[..3].join(" "));
+    let clients = Clients::start(&cluster.addresses[..3], cluster.directory.path(), [New; 2]);
+    for leader in 1..=3 {
+        cluster.elect(leader);
+        clients.await_writes();
+        cluster.nodes[&leader].signal("-STOP");
+        clients.await_writes();
+        let count = cluster.ask(1 + leader % 3, "local-count 1");
+        // The first thing that the former leader sees may be this request.
+        let paused = cluster.nodes.get_mut(&leader).unwrap();
+        paused.send("leased-count 1");
+        paused.signal("-CONT");
+        assert!(paused.receive("leased-count 1") >= count);
+
+        cluster.elect(leader);
+        cluster.restart(&clients, leader, Stop::Kill, New);
+    }
+    let writes = clients.finish(&history_file("leases"));
+    assert_eq!(cluster.ask_groups(1, "leased-count", ""), writes);
+}
+
+fn upgrade(mut cluster: Cluster, name: &str) {
     (1..=3).for_each(|node| cluster.start(node, Old));
     cluster.ask_groups(1, "create", &cluster.addresses[..3].join(" "));
-    let clients = Clients::start(&cluster.addresses, cluster.directory.path());
+    let clients = Clients::start(&cluster.addresses, cluster.directory.path(), [Old, New]);
     clients.await_writes();
 
     // An old node leads.
@@ -217,7 +247,7 @@ fn upgrade(mut cluster: Cluster) {
         );
     }
 
-    let writes = clients.finish(&programs::build_directory().join("clients.history"));
+    let writes = clients.finish(&history_file(name));
     for node in [4, 6, 7] {
         assert_eq!(cluster.ask_groups(node, "local-count", ""), writes);
     }

@@ -78,13 +78,15 @@ impl StateMachine for Counter {
 async fn start(root: &Path, id: u64, address: &str, transport: impl Transport) -> Node<Counter> {
     let (mut config, directory) = (Config::new("test", id, address), root.join(id.to_string()));
     (config.segment_bytes, config.request_timeout) = (1 << 16, Duration::from_secs(60));
-    config.shares_runtime = id == 2;
     let disk = DataDir::open(&directory).unwrap();
-    Node::start(config, disk, transport, move |group| {
-        Ok(Counter(directory.join(group.to_string())))
-    })
-    .await
-    .unwrap()
+    let is_founder = id == 1 && !disk.has_log();
+    let open = move |group: u64| Ok(Counter(directory.join(group.to_string())));
+    match is_founder {
+        true => Node::bootstrap(config, disk, transport, open)
+            .await
+            .unwrap(),
+        false => Node::join(config, disk, transport, open).await.unwrap(),
+    }
 }
 
 async fn cluster(
@@ -391,4 +393,124 @@ async fn client_changes_members_and_sees_the_status_and_a_member_lends_its_engin
     assert_eq!(group.read_engine(Counter::get).await.unwrap().unwrap(), 1);
     assert_error(group.read_engine::<()>(|_| panic!("a bug")).await, "a bug");
     assert_eq!(group.query(&String::new()).await, Ok(1));
+}
+
+#[tokio::test]
+async fn client_works_from_any_thread_and_any_runtime() {
+    let root = tempfile::tempdir().unwrap();
+    let (_nodes, members) = cluster(root.path(), 1, None).await;
+    let client = Client::<Counter>::new("test", members.values(), None);
+    let use_client = move || {
+        // The first runtime stands still while the second uses the client.
+        let builder = || tokio::runtime::Builder::new_current_thread().build();
+        let runtimes = [(); 2].map(|()| builder().unwrap());
+        for (count, runtime) in (1..).zip(&runtimes) {
+            assert_eq!(
+                runtime.block_on(client.propose(1, &String::new())),
+                Ok(count)
+            );
+        }
+        let client = client.blocking();
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| client.propose_once(1, "shared", &String::new()).unwrap());
+            }
+        });
+        runtimes[0].block_on(async { client.query(1, &String::new()) })
+    };
+    assert_eq!(
+        tokio::task::spawn_blocking(use_client).await.unwrap(),
+        Ok(3)
+    );
+}
+
+#[tokio::test]
+async fn waiting_query_runs_again_only_after_a_change() {
+    let root = tempfile::tempdir().unwrap();
+    let (nodes, members) = cluster(root.path(), 2, None).await;
+    let client = Client::<Counter>::new("test", members.values().rev(), None);
+    let nothing = String::new();
+    let (answers, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    let is_wanted = |count: &u64| answers.send(*count).is_ok() && *count == 3;
+    let write = async {
+        for count in 0..3 {
+            while seen.recv().await != Some(count) {}
+            nodes[0].group(1).propose(&nothing).await.unwrap();
+        }
+    };
+    let wait = client.wait_for(1, &nothing, Duration::MAX, is_wanted);
+    assert_eq!(tokio::join!(wait, write).0, Ok(Some(3)));
+
+    let mut queries = 0;
+    let never = |_: &u64| {
+        queries += 1;
+        false
+    };
+    let group = nodes[1].group(1);
+    let timeout = Duration::from_millis(300);
+    assert_eq!(group.wait_for(&nothing, timeout, never).await, Ok(None));
+    assert!(queries < 10, "{queries}");
+}
+
+/// Runs in a process of its own, because it lowers the limit of open files.
+#[test]
+fn node_survives_engines_and_an_application_that_take_all_descriptors() {
+    use rustix::process::{Resource, getrlimit, setrlimit};
+
+    #[tokio::main(flavor = "current_thread")]
+    async fn check() {
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = Some(128);
+        setrlimit(Resource::Nofile, limit).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let transport = Tcp::bind("127.0.0.1:0", None).unwrap();
+        let members = BTreeMap::from([(1, transport.local_addr().to_string())]);
+        let mut config = Config::new("test", 1, &members[&1]);
+        config.segment_bytes = 4 << 10;
+        let files = Arc::new(Mutex::new(Vec::new()));
+        let open = {
+            let (files, directory) = (files.clone(), root.path().to_owned());
+            move |group: u64| {
+                let file = fs::File::open(&directory)?;
+                files.lock().unwrap().push(file);
+                Ok(Counter(directory.join(group.to_string())))
+            }
+        };
+        let disk = DataDir::open(&root).unwrap();
+        let node = Node::bootstrap(config, disk, transport, open)
+            .await
+            .unwrap();
+        let first = node.create_group(1, &members).await.unwrap();
+        first.propose(&String::new()).await.unwrap();
+        for group in 2..100 {
+            node.create_group(group, &members).await.unwrap();
+        }
+        let last = node.group(99);
+        while last.status().await.unwrap().outage.is_none() {
+            tokio::task::yield_now().await;
+        }
+        let outage = last.status().await.unwrap().outage.unwrap();
+        assert!(outage.contains("raise the limit of open files"), "{outage}");
+        let large = "x".repeat(50_000);
+        for count in 2..10 {
+            assert_eq!(first.propose(&large).await, Ok(count));
+        }
+
+        // These entries begin new segments, and do not reach a state machine.
+        let taken = Vec::from_iter(std::iter::from_fn(|| fs::File::open("/").ok()));
+        for group in 100..250 {
+            node.create_group(group, &members).await.unwrap();
+        }
+        drop(taken);
+        assert_eq!(first.query(&String::new()).await, Ok(9));
+    }
+
+    if std::env::var_os("RAFT_NODE_TEST_CHILD").is_some() {
+        return check();
+    }
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", std::thread::current().name().unwrap()]);
+    let output = child.env("RAFT_NODE_TEST_CHILD", "1").output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"));
 }

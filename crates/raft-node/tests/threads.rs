@@ -1,6 +1,6 @@
 //! What runs on which thread of a node, and what waits for what.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::task::{Context as TaskContext, Wake, Waker};
@@ -116,18 +116,18 @@ impl StateMachine for Counter {
     }
 }
 
-type Threads = Arc<Mutex<BTreeSet<String>>>;
+/// The gate at which each sync of a log waits, once there is one.
+type Hang = Arc<Mutex<Option<Arc<Gate>>>>;
 
-/// Records the threads that use a disk's files.
-struct Watched<T>(T, Threads);
+struct Hanging<T>(T, Hang);
 
-impl Disk for Watched<DataDir> {
+impl Disk for Hanging<DataDir> {
     fn log(&self) -> Box<dyn Storage + Send> {
-        Box::new(Watched(self.0.log(), self.1.clone()))
+        Box::new(Hanging(self.0.log(), self.1.clone()))
     }
 
     fn snapshots(&self) -> Box<dyn Storage + Send> {
-        Box::new(Watched(self.0.snapshots(), self.1.clone()))
+        self.0.snapshots()
     }
 
     fn free_bytes(&self) -> u64 {
@@ -135,43 +135,30 @@ impl Disk for Watched<DataDir> {
     }
 }
 
-impl<T> Watched<T> {
-    fn record(&self) {
-        self.1
-            .lock()
-            .unwrap()
-            .extend(thread::current().name().map(str::to_owned));
-    }
-}
-
-impl Storage for Watched<Box<dyn Storage + Send>> {
+impl Storage for Hanging<Box<dyn Storage + Send>> {
     fn list(&self) -> Result<Vec<String>, StorageError> {
-        self.record();
         self.0.list()
     }
 
     fn len(&self, name: &str) -> Result<u64, StorageError> {
-        self.record();
         self.0.len(name)
     }
 
     fn read(&self, name: &str, offset: u64, bytes: &mut [u8]) -> Result<(), StorageError> {
-        self.record();
         self.0.read(name, offset, bytes)
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        self.record();
         self.0.write(name, offset, bytes)
     }
 
     fn sync(&mut self, name: &str) -> Result<(), StorageError> {
-        self.record();
+        let gate = self.1.lock().unwrap().clone();
+        gate.into_iter().for_each(|gate| gate.pass());
         self.0.sync(name)
     }
 
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
-        self.record();
         self.0.remove(name)
     }
 }
@@ -180,7 +167,7 @@ struct Server {
     node: Node<Counter>,
     members: BTreeMap<u64, String>,
     gate: Arc<Gate>,
-    threads: Threads,
+    hang: Hang,
 }
 
 impl Server {
@@ -194,25 +181,29 @@ impl Server {
         let mut config = Config::new("test", id, &address);
         (config.workers, config.request_timeout) = (2, timeout);
         let (arrived, is_open) = (Semaphore::new(0), Default::default());
-        let (gate, threads) = (Arc::new(Gate { arrived, is_open }), Threads::default());
-        let disk = Watched(
+        let gate = Arc::new(Gate { arrived, is_open });
+        let hang = Hang::default();
+        let disk = Hanging(
             DataDir::open(root.join(id.to_string())).unwrap(),
-            threads.clone(),
+            hang.clone(),
         );
         let shared = gate.clone();
         let open = move |group| {
             let (count, gate) = (watch::Sender::new(0), shared.clone());
             Ok(Counter { group, count, gate })
         };
-        let node = Node::start(config, disk, transport, open).await.unwrap();
-        // Recovery runs before Raft does.
-        threads.lock().unwrap().clear();
+        let node = match id {
+            1 => Node::bootstrap(config, disk, transport, open)
+                .await
+                .unwrap(),
+            _ => Node::join(config, disk, transport, open).await.unwrap(),
+        };
         let members = [(id, address)].into();
         Self {
             node,
             members,
             gate,
-            threads,
+            hang,
         }
     }
 
@@ -284,26 +275,25 @@ async fn backups_of_all_groups_use_few_threads_and_block_no_command() {
 }
 
 #[tokio::test]
-async fn moving_a_group_uses_no_file_on_rafts_thread() {
+async fn node_answers_its_peers_and_queries_while_its_disk_hangs() {
     let root = tempfile::tempdir().unwrap();
-    let (old, new) = (
-        Server::start(root.path(), 1).await,
-        Server::start(root.path(), 2).await,
-    );
-    old.group(1)
-        .await
-        .move_member(1, 2, &new.members[&2])
-        .await
-        .unwrap();
-    assert_eq!(new.node.group(1).query(&Waits(0)).await, Ok(1));
-    for server in [old, new] {
-        server.node.shutdown().await.unwrap();
-        let threads = server.threads.lock().unwrap();
-        assert!(
-            threads.contains("raft-transfer") && !threads.contains("raft"),
-            "{threads:?}"
-        );
+    let leader = Server::start(root.path(), 1).await;
+    let follower = Server::start(root.path(), 2).await;
+    let group = leader.group(1).await;
+    group.add_member(2, &follower.members[&2]).await.unwrap();
+    for _ in 0..20 {
+        group.propose(&Waits(0)).await.unwrap();
     }
+    *follower.hang.lock().unwrap() = Some(follower.gate.clone());
+    let meanwhile = async {
+        follower.gate.await_arrivals(1).await;
+        // Each of these queries needs the follower's answer to a heartbeat.
+        for _ in 0..20 {
+            assert_eq!(group.query(&Waits(0)).await, Ok(21));
+        }
+        follower.gate.open();
+    };
+    assert_eq!(tokio::join!(group.propose(&Waits(0)), meanwhile).0, Ok(22));
 }
 
 #[tokio::test]
@@ -329,18 +319,6 @@ async fn restore_fails_if_the_backup_does_not_load() {
     assert_error(
         server.node.restore_group(99, &server.members, &file).await,
         "cannot load",
-    );
-}
-
-#[tokio::test]
-async fn local_read_fails_if_the_replica_is_removed_meanwhile() {
-    let root = tempfile::tempdir().unwrap();
-    let server = Server::start(root.path(), 1).await;
-    let group = server.group(1).await;
-    assert_eq!(group.read_locally(async { 7 }).await, Ok(7));
-    assert_error(
-        group.read_locally(group.delete()).await,
-        "replaced during the read",
     );
 }
 

@@ -34,10 +34,9 @@ enum Role {
         /// The directory for this node's log.
         #[arg(long)]
         data: PathBuf,
-        /// How the node starts. Without this, an empty directory is taken for a new cluster, also
-        /// if it is empty by mistake.
+        /// How the node starts.
         #[arg(long)]
-        start: Option<Start>,
+        start: Start,
         /// The [ID=]HOST:PORT of each node. An ID defaults to the position, from 1.
         #[arg(required = true)]
         addresses: Vec<String>,
@@ -118,7 +117,7 @@ fn by_id(addresses: &[String]) -> Result<Addresses> {
     Ok(nodes)
 }
 
-async fn node(id: NodeId, data: &Path, start: Option<Start>, members: Addresses) -> Result<()> {
+async fn node(id: NodeId, data: &Path, start: Start, members: Addresses) -> Result<()> {
     let address = members
         .get(&id)
         .context("--id must be the ID or the position of an address")?;
@@ -131,15 +130,14 @@ async fn node(id: NodeId, data: &Path, start: Option<Start>, members: Addresses)
     let disk = DataDir::open(data)?;
     let open = move |_| Ok(List::new(id));
     let node = match start {
-        Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
-        Some(Start::Join) => Node::join(config, disk, transport, open).await?,
-        Some(Start::Reopen) => Node::reopen(config, disk, transport, open).await?,
-        None => Node::start(config, disk, transport, open).await?,
+        Start::Bootstrap => Node::bootstrap(config, disk, transport, open).await?,
+        Start::Join => Node::join(config, disk, transport, open).await?,
+        Start::Reopen => Node::reopen(config, disk, transport, open).await?,
     };
     let name = format!("node {id}");
     event(&name, format!("listens on {address}"));
 
-    if matches!(start, Some(Start::Bootstrap) | None) {
+    if start == Start::Bootstrap {
         node.create_group(GROUP, &members).await?;
     }
 

@@ -36,8 +36,8 @@ fn separate_nodes_survive_a_kill_and_a_wrong_list_fails_the_check() {
     let addresses = [(); 3].map(|()| ports.reserve().unwrap()).join(" ");
     let start =
         |role: &str| Running::start(PROGRAM, directory.path(), &format!("{role} {addresses}"));
-    let [first, _second, _third] =
-        [1, 2, 3].map(|id| start(&format!("node --id {id} --data {id}")));
+    let [first, _second, _third] = [(1, "bootstrap"), (2, "join"), (3, "join")]
+        .map(|(id, how)| start(&format!("node --id {id} --data {id} --start {how}")));
     let client = |options: &str, code, text: &str| {
         let (ended, printed) = start(&format!("client {options}")).finish();
         assert!(ended == Some(code) && printed.contains(text), "{printed}");

@@ -1,15 +1,14 @@
-//! A closed-loop benchmark: each client has one request in flight. All clients share a thread.
+//! A closed-loop benchmark: each client has one request in flight.
 
 use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
-use mio::{Events, Poll, Token};
-
-use raft_kv::protocol::{Effect, Hello, Numbered, Operation, ReadConsistency, Reply, Request};
-use raft_kv::server::resolve;
-use raft_server::internal::{Stream, frame};
+use raft_kv::store::{GROUP, Operation, Store};
+use raft_node::Client;
+use serde_bytes::ByteBuf;
+use tokio::task::JoinSet;
 
 use crate::ClientArgs;
 
@@ -45,205 +44,100 @@ enum Load {
     GetStale,
 }
 
-pub(crate) fn run(args: &BenchArgs) -> Result<()> {
-    let mut left = ATTEMPTS;
-    let (mut generator, seconds) = loop {
-        left -= 1;
-        match measure(args) {
-            Err(error) if left > 0 => eprintln!("raft-kv: retrying: {error:#}"),
-            measured => break measured?,
-        }
-    };
-    let latencies = &mut generator.latencies;
+/// The time for connections and caches, which is not measured.
+const WARM_UP: Duration = Duration::from_secs(1);
+
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn run(args: &BenchArgs) -> Result<()> {
+    let first = args
+        .to
+        .connect(&args.to.servers()?)?
+        .with_timeout(args.to.timeout());
+    first.query(GROUP, &ByteBuf::new()).await?;
+    let status = first.status(GROUP).await?;
+    let leader = status
+        .leadership
+        .leader
+        .and_then(|id| status.addresses.get(&id));
+    let leader = [leader.context("the cluster has no leader")?.clone()];
+    let connect = |_| Ok(args.to.connect(&leader)?.with_timeout(args.to.timeout()));
+    let connections = (0..args.connections.min(args.clients)).map(connect);
+    let connections = connections.collect::<Result<Vec<_>>>()?;
+
+    let begin = Instant::now() + WARM_UP;
+    let duration = Duration::from_secs(args.seconds);
+    let mut clients = JoinSet::new();
+    for (number, client) in (0..args.clients).zip(connections.iter().cycle()) {
+        let requests = Requests {
+            client: client.clone(),
+            load: args.load,
+            keys: args.keys,
+            value: vec![b'v'; usize::try_from(args.bytes)?],
+            random: number,
+        };
+        clients.spawn(requests.measure(begin, begin + duration));
+    }
+    let mut latencies = Vec::new();
+    while let Some(of_client) = clients.join_next().await {
+        latencies.extend(of_client??);
+    }
     ensure!(!latencies.is_empty(), "no request completed");
     latencies.sort_unstable();
-    let at = |part: usize| latencies[(latencies.len() * part / 100).min(latencies.len() - 1)];
+    let millis_at = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3;
     writeln!(
         stdout(),
         "raft-kv: {} clients, {} connections: {:.0} a second, p50 {:.3} ms, p99 {:.3} ms",
         args.clients,
-        generator.streams.len(),
-        f64::from(u32::try_from(latencies.len())?) / seconds,
-        at(50).as_secs_f64() * 1e3,
-        at(99).as_secs_f64() * 1e3,
+        connections.len(),
+        latencies.len() as f64 / duration.as_secs_f64(),
+        millis_at(50),
+        millis_at(99),
     )?;
     Ok(())
 }
 
-/// A failed measurement, for example after a leader change, is repeated.
-const ATTEMPTS: u32 = 3;
-
-fn measure(args: &BenchArgs) -> Result<(LoadGenerator<'_>, f64)> {
-    let leader = find_leader(&args.to)?;
-    let mut generator = LoadGenerator::connect(args, &leader)?;
-    generator.run(Instant::now() + Duration::from_secs(1))?; // sessions, caches
-    generator.latencies.clear();
-    let began = Instant::now();
-    generator.run(began + Duration::from_secs(args.seconds))?;
-    Ok((generator, began.elapsed().as_secs_f64()))
-}
-
-fn find_leader(to: &ClientArgs) -> Result<String> {
-    let mut client = to.client()?;
-    client.write(Operation::Delete { key: b"" })?;
-    let status = client.status()?;
-    let address = status
-        .addresses
-        .iter()
-        .find(|(id, _)| Some(*id) == status.leader);
-    Ok(address.context("the cluster has no leader")?.1.clone())
-}
-
-/// One logical client. Its index is the request number on its connection.
-struct BenchClient {
-    stream: usize,
-    session: Option<u64>,
-    sequence: u64,
-    sent_at: Instant,
-}
-
-struct LoadGenerator<'a> {
-    args: &'a BenchArgs,
-    poll: Poll,
-    streams: Vec<Stream>,
-    clients: Vec<BenchClient>,
-    random: u64,
+/// One logical client.
+struct Requests {
+    client: Client<Store>,
+    load: Load,
+    keys: u64,
     value: Vec<u8>,
-    latencies: Vec<Duration>,
+    random: u64,
 }
 
-impl<'a> LoadGenerator<'a> {
-    fn connect(args: &'a BenchArgs, leader: &str) -> Result<Self> {
-        let poll = Poll::new()?;
-        let count = usize::try_from(args.connections.min(args.clients))?;
-        let security = args.to.security()?;
-        let address = resolve(leader)?;
-        let mut streams = Vec::new();
-        for index in 0..count {
-            let mut stream = Stream::connect(leader, address, &security)?;
-            stream.register(poll.registry(), Token(index))?;
-            let cluster = args.to.cluster.clone();
-            stream.push(&Hello::Client { cluster });
-            streams.push(stream);
-        }
-        let clients = (0..usize::try_from(args.clients)?).map(|number| BenchClient {
-            stream: number % count,
-            session: None,
-            sequence: 0,
-            sent_at: Instant::now(),
-        });
-        let mut generator = Self {
-            args,
-            poll,
-            streams,
-            clients: clients.collect(),
-            random: 1,
-            value: vec![b'v'; usize::try_from(args.bytes)?],
-            latencies: Vec::new(),
-        };
-        for number in 0..generator.clients.len() {
-            generator.send_request(number)?;
-        }
-        Ok(generator)
-    }
-
-    fn run(&mut self, until: Instant) -> Result<()> {
-        let mut events = Events::with_capacity(1024);
-        let mut scratch = vec![0; 64 << 10];
-        for index in 0..self.streams.len() {
-            self.streams[index].flush()?;
-        }
-        while Instant::now() < until {
-            self.poll
-                .poll(&mut events, Some(Duration::from_millis(100)))?;
-            for event in &events {
-                let index = event.token().0;
-                if event.is_readable() {
-                    self.receive(index, &mut scratch)?;
-                }
-                self.streams[index].flush()?;
+impl Requests {
+    /// Returns the latencies of the requests that end between the two times.
+    async fn measure(mut self, begin: Instant, end: Instant) -> Result<Vec<Duration>> {
+        let mut latencies = Vec::new();
+        loop {
+            let sent_at = Instant::now();
+            self.send().await?;
+            match Instant::now() {
+                now if now >= end => return Ok(latencies),
+                now if now >= begin => latencies.push(now - sent_at),
+                _ => {}
             }
         }
-        Ok(())
     }
 
-    fn receive(&mut self, index: usize, scratch: &mut [u8]) -> Result<()> {
-        let stream = &mut self.streams[index];
-        let is_open = stream.fill(scratch)?;
-        let mut input = std::mem::take(&mut stream.input);
-        let mut rest = input.as_slice();
-        while let Some((payload, bytes)) = frame::first(rest)? {
-            rest = &rest[bytes..];
-            let reply: Numbered<Reply> = frame::decode(payload)?;
-            self.handle_reply(usize::try_from(reply.number)?, reply.body)?;
+    async fn send(&mut self) -> Result<()> {
+        let key = format!(
+            "{:08}",
+            seeded_rng::splitmix64(&mut self.random) % self.keys
+        );
+        let key = ByteBuf::from(key);
+        let client = &self.client;
+        match self.load {
+            Load::Put => {
+                let value = ByteBuf::from(&self.value[..]);
+                client
+                    .propose(GROUP, &Operation::Put { key, value })
+                    .await?;
+            }
+            Load::Get => _ = client.query(GROUP, &key).await?,
+            Load::GetLease => _ = client.query_leased(GROUP, &key).await?,
+            Load::GetStale => _ = client.query_stale(GROUP, &key).await?,
         }
-        let taken = input.len() - rest.len();
-        input.drain(..taken);
-        self.streams[index].input = input;
-        // Check for a closed connection last, because the server's final reply may contain a more
-        // useful error.
-        ensure!(is_open, "the server closed a connection");
-        Ok(())
-    }
-
-    fn handle_reply(&mut self, number: usize, reply: Reply) -> Result<()> {
-        let client = self
-            .clients
-            .get_mut(number)
-            .context("a reply has an unknown request number")?;
-        match reply {
-            Reply::Effect(Effect::Opened(session)) => client.session = Some(session),
-            Reply::Effect(Effect::Done) | Reply::Value(_) => {
-                self.latencies.push(client.sent_at.elapsed());
-            }
-            // The server is applying backpressure, so retry. Keep the first attempt's send time, so
-            // that the latency includes the retry.
-            Reply::Busy(why) if why.starts_with("writes arrive faster") => {
-                let sent_at = client.sent_at;
-                self.send_request(number)?;
-                self.clients[number].sent_at = sent_at;
-                return Ok(());
-            }
-            Reply::Busy(why) => bail!("the server rejected a client: {why}"),
-            Reply::NotLeader { .. } => bail!("another server leads now"),
-            other => bail!("unexpected: {other:?}"),
-        }
-        self.send_request(number)
-    }
-
-    fn send_request(&mut self, number: usize) -> Result<()> {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005);
-        self.random = self.random.wrapping_add(1_442_695_040_888_963_407);
-        let key = format!("{:08}", (self.random >> 33) % self.args.keys);
-        let client = &mut self.clients[number];
-        let get = |currency| Request::Get {
-            key: key.as_bytes(),
-            currency,
-        };
-        let body = match (self.args.load, client.session) {
-            (Load::Put, None) => Request::Open,
-            (Load::Put, Some(session)) => {
-                client.sequence += 1;
-                Request::Write {
-                    session,
-                    sequence: client.sequence,
-                    operation: Operation::Put {
-                        key: key.as_bytes(),
-                        value: &self.value,
-                    },
-                }
-            }
-            (Load::Get, _) => get(ReadConsistency::Linearizable),
-            (Load::GetLease, _) => get(ReadConsistency::Lease),
-            (Load::GetStale, _) => get(ReadConsistency::Stale),
-        };
-        client.sent_at = Instant::now();
-        let numbered = Numbered {
-            number: u64::try_from(number)?,
-            body,
-        };
-        let sent = self.streams[client.stream].push(&numbered);
-        ensure!(sent, "the server is too slow");
         Ok(())
     }
 }

@@ -7,8 +7,10 @@ use std::{fmt, process, thread};
 use anyhow::Result;
 use clap::Args;
 
-use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Effect, Operation, ReadConsistency};
+use raft_kv::client::{self, Client, ReadConsistency};
+use raft_kv::store::{Effect, Operation};
+use raft_node::Error;
+use serde_bytes::ByteBuf;
 
 use crate::ClientArgs;
 
@@ -84,9 +86,8 @@ impl HistoryClient<'_> {
 
     fn write(&mut self, key: u64, new: &str) -> String {
         print_event(format_args!("{} :invoke write {key} {new}", self.number));
-        let (key, value) = (key.to_string(), new.as_bytes());
-        let key = key.as_bytes();
-        completion_event(&self.client.write(Operation::Put { key, value }))
+        let put = Operation::put(key.to_string(), new);
+        completion_event(&client::write(&self.client, &put))
     }
 
     fn compare_and_set(&mut self, key: u64, old: &str, new: &str) -> String {
@@ -94,11 +95,12 @@ impl HistoryClient<'_> {
             "{} :invoke cas {key} {old} {new}",
             self.number
         ));
-        completion_event(&self.client.write(Operation::CompareAndSet {
-            key: key.to_string().as_bytes(),
-            expected: Some(old.as_bytes()),
-            value: new.as_bytes(),
-        }))
+        let swap = Operation::CompareAndSet {
+            key: ByteBuf::from(key.to_string()),
+            expected: Some(ByteBuf::from(old)),
+            value: ByteBuf::from(new),
+        };
+        completion_event(&client::write(&self.client, &swap))
     }
 
     fn read(&mut self, key: u64, kind: u64) -> String {
@@ -108,7 +110,7 @@ impl HistoryClient<'_> {
             4 | 5 => ReadConsistency::Lease,
             _ => ReadConsistency::Linearizable,
         });
-        match self.client.get(key.to_string().as_bytes(), consistency) {
+        match client::get(&self.client, key.to_string().as_bytes(), consistency) {
             Ok(Some(value)) => {
                 let value = String::from_utf8_lossy(&value).into_owned();
                 let answer = format!(":ok {value}");
@@ -128,7 +130,7 @@ impl HistoryClient<'_> {
 }
 
 /// The event that completes a write. After an error, the outcome is unknown.
-fn completion_event(effect: &Result<Effect, ClientError>) -> String {
+fn completion_event(effect: &Result<Effect, Error>) -> String {
     let answer = match effect {
         Ok(Effect::Swapped(false)) => ":ok false",
         Ok(_) => ":ok",

@@ -15,10 +15,12 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use linearizability::{Budget, History, Outcome, check, timeline, verify};
 
-use raft_kv::client::Client;
-use raft_kv::protocol::{Operation, ReadConsistency, Request, Status};
+use raft_kv::client::{self, Client, ReadConsistency};
+use raft_kv::store::Operation;
+use raft_node::Status;
 
-use crate::{ClientArgs, admin};
+use crate::server::CUT_OFF;
+use crate::{ClientArgs, admin, rot};
 use load::Load;
 use model::KeyValueModel;
 use processes::{Processes, may_make_namespaces};
@@ -132,23 +134,19 @@ impl Demo {
         let next = current_leader(&term).map_or(0, |status| status.node);
         self.log_event(&format!("server {next} leads"))?;
         self.run_load(load)?;
-        let entry = self.servers.corrupt_log(victim)?;
+        let record = rot::flip_a_bit(&self.servers.data_dir(victim))?;
         self.log_event(&format!(
-            "a bit was flipped in entry {entry} of server {victim}'s log, and it was started again"
+            "a bit was flipped in record {record} of server {victim}'s log, and it was started again"
         ))?;
         self.servers.start(victim, self.first)?;
-        let all = self.wait_for_statuses("the log's repair", |all| {
-            let repaired =
-                |status: &&Status| status.node == victim && status.lost.is_some() && status.whole;
-            let found = all.iter().find(repaired);
-            found.is_some_and(|found| found.applied > entry && found.applied == found.commit)
-        })?;
-        let found = all.iter().find(|status| status.node == victim);
-        let lost = found
-            .and_then(|status| status.lost)
-            .context("nothing was lost")?;
+        self.wait_until_caught_up(victim)?;
+        let notice = format!("node {victim}: the log was corrupt");
+        ensure!(
+            self.servers.logs().contains(&notice),
+            "the damage was not noticed"
+        );
         self.log_event(&format!(
-            "server {victim} noticed, has had {lost} from the others, and serves"
+            "server {victim} noticed, has had the lost entries from the others, and serves"
         ))?;
         self.run_load(load)
     }
@@ -157,6 +155,7 @@ impl Demo {
     fn partition_leader(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.write_probe("first")?;
+        self.wait_until_caught_up(victim)?;
         self.set_partitioned(victim, true)?;
         self.log_event(&format!("server {victim}, the leader, was cut off"))?;
         self.wait_for_statuses("another leader", |all| {
@@ -177,16 +176,19 @@ impl Demo {
         self.run_load(load)?;
         self.set_partitioned(victim, false)?;
         self.log_event(&format!("server {victim} is back"))?;
-        self.wait_for_statuses("the server to catch up", |all| {
-            let Some(leader) = current_leader(all) else {
-                return false;
-            };
-            let found = all.iter().find(|status| status.node == victim);
-            found.is_some_and(|found| {
-                found.term == leader.term && found.applied + 50 >= leader.commit
-            })
-        })?;
+        self.wait_until_caught_up(victim)?;
         self.run_load(load)
+    }
+
+    /// Waits until a server has applied all that the leader has committed by now.
+    fn wait_until_caught_up(&mut self, id: u64) -> Result<()> {
+        let all = self.wait_for_statuses("a leader", |all| current_leader(all).is_some())?;
+        let commit = current_leader(&all).map_or(0, |leader| leader.commit);
+        self.wait_for_statuses("the server to catch up", |all| {
+            let found = all.iter().find(|status| status.node == id);
+            found.is_some_and(|it| it.applied >= commit && it.outage.is_none())
+        })?;
+        Ok(())
     }
 
     /// Adds a new server, then removes the leader.
@@ -215,7 +217,7 @@ impl Demo {
             let same = all.windows(2).all(|two| two[0].applied == two[1].applied);
             same && all
                 .iter()
-                .all(|status| status.whole && status.applied == status.last)
+                .all(|status| status.outage.is_none() && status.applied == status.commit)
         })?;
         ensure!(
             all.iter()
@@ -225,10 +227,10 @@ impl Demo {
         );
         let mut states = BTreeSet::new();
         for status in &all {
-            let mut client = self.client_of(status.node, TIMEOUT)?;
+            let client = self.client_of(status.node, TIMEOUT)?;
             let keys = ["key-0", "key-1", "key-2", "key-3", "probe"];
-            let values = keys.map(|key| client.get(key.as_bytes(), ReadConsistency::Stale).ok());
-            states.insert(values.map(Option::unwrap_or_default).to_vec());
+            let get = |key: &&str| client::get(&client, key.as_bytes(), ReadConsistency::Stale);
+            states.insert(keys.iter().map(get).collect::<Result<Vec<_>, _>>()?);
         }
         ensure!(
             states.len() == 1,
@@ -299,11 +301,10 @@ impl Demo {
             stopped.is_empty(),
             "servers {stopped:?} have exited unexpectedly"
         );
-        let mut all = Vec::new();
-        for id in self.servers.running_ids() {
-            let mut client = self.client_of(id, Duration::from_millis(200))?;
-            all.extend(client.status().ok());
-        }
+        let running = self.servers.running_ids().into_iter();
+        let addresses = Vec::from_iter(running.map(|id| self.servers.address(id)));
+        let answers = admin::ask_all(&self.client_args(), &addresses)?;
+        let all = Vec::from_iter(answers.into_iter().flatten());
         self.screen.show_statuses(&all)?;
         Ok(all)
     }
@@ -347,11 +348,10 @@ impl Demo {
     }
 
     fn write_probe(&self, value: &str) -> Result<()> {
-        let mut client = self.client_args().client()?;
-        client.write(Operation::Put {
-            key: b"probe",
-            value: value.as_bytes(),
-        })?;
+        client::write(
+            &self.client_args().client()?,
+            &Operation::put("probe", value),
+        )?;
         Ok(())
     }
 
@@ -359,21 +359,23 @@ impl Demo {
         if self.servers.set_link(victim, !cut)? {
             return Ok(());
         }
-        let others = self.members.iter().copied().filter(|id| *id != victim);
-        let from = if cut {
-            others.collect()
-        } else {
-            BTreeSet::new()
-        };
-        let mut client = self.client_of(victim, TIMEOUT)?;
-        Ok(client.admin(&Request::Cut { from })?)
+        let file = self.servers.data_dir(victim).join(CUT_OFF);
+        match cut {
+            true => Ok(fs::write(file, "")?),
+            false => Ok(fs::remove_file(file)?),
+        }
     }
 
     /// Reads the probe key from server `id`, from its side of the partition.
     fn read_probe(&self, id: u64, read: &str) -> Result<Option<String>> {
         let mut command = self.servers.command(id)?;
         command.args(["get", "probe", "--read", read, "--timeout", "700"]);
-        command.args(["--to", &self.servers.address(id)]);
+        command.args([
+            "--to",
+            &self.servers.address(id),
+            "--cluster",
+            &self.servers.cluster,
+        ]);
         let output = command.output()?;
         let printed = String::from_utf8(output.stdout)?.trim_end().to_owned();
         Ok(output.status.success().then_some(printed))
@@ -382,7 +384,7 @@ impl Demo {
 
 /// Returns the leader of the highest term, if that term has one.
 fn current_leader(all: &[Status]) -> Option<&Status> {
-    let latest = all.iter().max_by_key(|status| status.term)?;
-    let leads = |status: &&Status| status.role == "leader" && status.term == latest.term;
-    all.iter().find(leads)
+    let latest = all.iter().map(|status| status.leadership.term).max()?;
+    all.iter()
+        .find(|it| admin::is_leader(it) && it.leadership.term == latest)
 }

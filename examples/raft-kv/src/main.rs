@@ -1,31 +1,32 @@
 //! A replicated key-value store: server, client, administration and a fault-injection demo.
 #![forbid(unsafe_code)]
 
+mod address;
 mod admin;
 mod bench;
 mod clients;
 mod demo;
 mod dynamo;
 mod offline;
+mod rot;
+mod server;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{Read, Write, stdout};
-use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
 use example_support::program;
 
-use raft_kv::client::Client;
-use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
-use raft_kv::server::{Misplaced, Server, Settings, raise_file_limit, resolve};
-use raft_server::Security;
-use raft_server::internal::check;
+use raft_kv::client::{self, Client, ReadConsistency};
+use raft_kv::store::{Effect, Operation, Store, VALUE_MAX};
+use raft_node::Security;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_bytes::ByteBuf;
 
 /// A replicated key-value store.
 #[derive(Debug, Parser)]
@@ -37,7 +38,7 @@ struct Command {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Run one server.
-    Server(ServerArgs),
+    Server(server::ServerArgs),
     /// Print a key's value; exits with 1 if the key is absent, and with 3 if the request fails.
     Get {
         key: OsString,
@@ -97,7 +98,9 @@ enum Action {
     },
     /// Create a new cluster from a backup or a data directory, after a permanent loss of quorum.
     Recover(offline::RecoverArgs),
-    /// List the keys in a stopped server's data directory, or print one value.
+    /// Create a cluster from the stopped servers' directories or a backup of 0.1.3 or earlier.
+    Import(offline::ImportArgs),
+    /// List the keys in a backup or a stopped server's data directory, or print one value.
     Keys(offline::KeysArgs),
     /// Flip a bit in a stopped server's log, to simulate disk corruption.
     Rot {
@@ -117,7 +120,7 @@ enum Action {
 /// Options for connecting to the cluster.
 #[derive(Clone, Debug, Args)]
 struct ClientArgs {
-    /// Server addresses; one that knows the leader is enough.
+    /// Server addresses; any member is enough.
     #[arg(
         long = "to",
         value_delimiter = ',',
@@ -126,8 +129,8 @@ struct ClientArgs {
         value_parser = parse_list_address
     )]
     addresses: Vec<String>,
-    /// Refuse to connect to a cluster with another name.
-    #[arg(long, default_value = "")]
+    /// The cluster's name.
+    #[arg(long, default_value = "raft-kv")]
     cluster: String,
     /// Milliseconds after which to give up.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -144,12 +147,16 @@ fn parse_list_address(given: &str) -> Result<String, String> {
     if given.is_empty() {
         return Ok(String::new());
     }
-    check(given).map(|()| given.to_owned())
+    address::check(given).map(|()| given.to_owned())
 }
 
 impl ClientArgs {
     fn client(&self) -> Result<Client> {
-        self.client_of(&self.servers()?, Duration::from_millis(self.timeout))
+        self.client_of(&self.servers()?, self.timeout())
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout)
     }
 
     /// The addresses in `--to`.
@@ -162,52 +169,21 @@ impl ClientArgs {
 
     /// Like [`client`](Self::client), but for the given servers and timeout.
     fn client_of(&self, addresses: &[String], timeout: Duration) -> Result<Client> {
-        let client = Client::new(&self.cluster, addresses, timeout);
-        Ok(client.with_security(self.security()?))
+        Ok(self.connect(addresses)?.with_timeout(timeout).blocking())
     }
 
-    fn security(&self) -> Result<Security> {
-        Ok(self.security.clone().map_or_else(Security::from_env, Ok)?)
+    /// A client for requests that may take long, if they make progress.
+    fn patient_client_of(&self, addresses: &[String]) -> Result<Client> {
+        Ok(self
+            .connect(addresses)?
+            .with_retry_timeout(self.timeout())
+            .blocking())
     }
-}
 
-#[derive(Debug, Args)]
-struct ServerArgs {
-    /// This server's ID.
-    #[arg(long)]
-    id: u64,
-    /// All initial members with their addresses, including this server.
-    #[arg(
-        long,
-        value_delimiter = ',',
-        required = true,
-        value_name = "ID=HOST:PORT,..."
-    )]
-    peers: Vec<String>,
-    /// The data directory; created if missing.
-    #[arg(long)]
-    data: PathBuf,
-    /// The address to bind, if it differs from this server's entry in --peers.
-    #[arg(long, value_name = "HOST:PORT")]
-    listen: Option<String>,
-    /// The cluster's name; servers that belong to another cluster are refused.
-    #[arg(long, default_value = "raft-kv")]
-    cluster: String,
-    /// Join an existing cluster: wait until `admin add` has added this server.
-    #[arg(long)]
-    join: bool,
-    /// Milliseconds without a heartbeat before an election starts.
-    #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(10..=3_600_000))]
-    election_timeout: u64,
-    /// Serve `/metrics` over HTTP at this address.
-    #[arg(long, value_name = "HOST:PORT")]
-    metrics: Option<String>,
-    /// MiB of log between two snapshots.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1024))]
-    snapshot_mib: u64,
-    /// Allow clients to inject partitions, for tests.
-    #[arg(long)]
-    faults: bool,
+    fn connect(&self, addresses: &[String]) -> Result<raft_node::Client<Store>> {
+        let security = self.security.clone().map_or_else(Security::from_env, Ok)?;
+        Ok(raft_node::Client::new(&self.cluster, addresses, security))
+    }
 }
 
 fn main() -> ExitCode {
@@ -215,9 +191,13 @@ fn main() -> ExitCode {
 }
 
 fn run(action: Action) -> Result<ExitCode> {
-    let write = |to: &ClientArgs, operation| anyhow::Ok(to.client()?.write(operation)?);
+    let write = |to: &ClientArgs, operation| anyhow::Ok(client::write(&to.client()?, &operation)?);
+    let bytes = |argument: OsString| ByteBuf::from(argument.into_vec());
     match action {
-        Action::Server(args) => return serve(&args),
+        Action::Server(args) => {
+            raise_file_limit();
+            return server::run(&args);
+        }
         Action::Get {
             key,
             exact,
@@ -225,7 +205,7 @@ fn run(action: Action) -> Result<ExitCode> {
             to,
         } => match to
             .client()
-            .and_then(|mut of| Ok(of.get(key.as_bytes(), read)?))
+            .and_then(|it| Ok(client::get(&it, key.as_bytes(), read)?))
         {
             Ok(Some(mut value)) => {
                 if !exact {
@@ -239,15 +219,17 @@ fn run(action: Action) -> Result<ExitCode> {
             Err(error) => return Ok(report_failed_request(&error)),
         },
         Action::Put { key, value, to } => {
-            let (key, value) = (key.as_bytes(), &read_value_argument(value)?);
+            let key = bytes(key);
+            let value = read_value_argument(value)?;
             write(&to, Operation::Put { key, value })?;
         }
         Action::Delete { key, to } => {
-            let key = key.as_bytes();
+            let key = bytes(key);
             write(&to, Operation::Delete { key })?;
         }
         Action::Append { key, value, to } => {
-            let (key, value) = (key.as_bytes(), &read_value_argument(value)?);
+            let key = bytes(key);
+            let value = read_value_argument(value)?;
             write(&to, Operation::Append { key, value })?;
         }
         Action::Cas {
@@ -257,9 +239,9 @@ fn run(action: Action) -> Result<ExitCode> {
             to,
         } => {
             let operation = Operation::CompareAndSet {
-                key: key.as_bytes(),
-                expected: expect.as_ref().map(|it| it.as_bytes()),
-                value: &read_value_argument(value)?,
+                key: bytes(key),
+                expected: expect.map(bytes),
+                value: read_value_argument(value)?,
             };
             match write(&to, operation) {
                 Ok(Effect::Swapped(true)) => {}
@@ -269,7 +251,7 @@ fn run(action: Action) -> Result<ExitCode> {
         }
         Action::Admin { action } => admin::run(&action)?,
         Action::Backup { directory, to } => {
-            let last = to.client()?.backup(&directory)?.index;
+            let last = admin::backup(&to, &directory)?;
             writeln!(
                 stdout(),
                 "{} has the state up to entry {last}",
@@ -277,10 +259,11 @@ fn run(action: Action) -> Result<ExitCode> {
             )?;
         }
         Action::Recover(args) => return offline::recover(&args),
+        Action::Import(args) => offline::import(&args)?,
         Action::Keys(args) => return offline::keys(&args),
         Action::Rot { data } => {
-            let entry = raft_server::internal::flip_a_bit(&data)?;
-            writeln!(stdout(), "flipped a bit in entry {entry}")?;
+            let record = rot::flip_a_bit(&data)?;
+            writeln!(stdout(), "flipped a bit in record {record}")?;
         }
         Action::Bench(args) => {
             raise_file_limit();
@@ -300,9 +283,9 @@ fn report_failed_request(error: &anyhow::Error) -> ExitCode {
 }
 
 /// Returns the value of an argument, or reads standard input if it is `-`.
-fn read_value_argument(argument: OsString) -> Result<Vec<u8>> {
+fn read_value_argument(argument: OsString) -> Result<ByteBuf> {
     if argument != "-" {
-        return Ok(argument.into_vec());
+        return Ok(argument.into_vec().into());
     }
     let mut value = Vec::new();
     let most = u64::try_from(VALUE_MAX)?;
@@ -314,104 +297,15 @@ fn read_value_argument(argument: OsString) -> Result<Vec<u8>> {
         value.len() <= VALUE_MAX,
         "the standard input has more than the {VALUE_MAX} bytes that a value may have"
     );
-    Ok(value)
+    Ok(value.into())
 }
 
-/// Runs a server. Startup errors and a wrong cluster exit with 2, other failures with 1.
-fn serve(args: &ServerArgs) -> Result<ExitCode> {
-    let started = settings(args).and_then(Server::start);
-    match started {
-        Ok(server) => match server.run() {
-            Err(error) if !error.is::<Misplaced>() => Err(error),
-            Err(error) => Ok(report_refusal(&error)),
-            Ok(()) => Ok(ExitCode::SUCCESS),
-        },
-        Err(error) => Ok(report_refusal(&error)),
-    }
-}
-
-fn report_refusal(error: &anyhow::Error) -> ExitCode {
-    eprintln!("raft-kv: {error:#}");
-    ExitCode::from(2)
-}
-
-fn settings(args: &ServerArgs) -> Result<Settings> {
-    let mut peers = BTreeMap::new();
-    // Accepts spaces and a trailing comma.
-    let listed = args.peers.iter().map(|peer| peer.trim());
-    for peer in listed.filter(|peer| !peer.is_empty()) {
-        let (id, address) = peer
-            .split_once('=')
-            .with_context(|| format!("not ID=HOST:PORT: {peer}"))?;
-        let id: u64 = id
-            .parse()
-            .with_context(|| format!("{id:?} in {peer} is not a server's number"))?;
-        check(address).map_err(anyhow::Error::msg)?;
-        ensure!(
-            peers.insert(id, address.to_owned()).is_none(),
-            "server {id} is named twice"
-        );
-    }
-    let listen = match (&args.listen, peers.get(&args.id)) {
-        (Some(listen), _) | (None, Some(listen)) => resolve(listen)?,
-        (None, None) => bail!(
-            "--peers does not name server {}, and there is no --listen",
-            args.id
-        ),
+/// Allows as many connections as the system does.
+fn raise_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let raised = Rlimit {
+        current: maximum,
+        maximum,
     };
-    ensure!(
-        args.join || peers.contains_key(&args.id),
-        "server {} is no first member; give --join to add it later",
-        args.id
-    );
-    let metrics = args.metrics.as_deref().map(resolve).transpose()?;
-    Ok(Settings {
-        id: args.id,
-        cluster: args.cluster.clone(),
-        listen,
-        peers,
-        join: args.join,
-        folder: args.data.clone(),
-        election_timeout: Duration::from_millis(args.election_timeout),
-        metrics: metrics.map(|address: SocketAddr| address),
-        snapshot_bytes: args.snapshot_mib << 20,
-        security: Security::from_env()?,
-        faults: args.faults,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn peers(text: &str) -> Result<Vec<(u64, String)>> {
-        let words = ["raft-kv", "server", "--id=1", "--data=x", "--peers", text];
-        let Action::Server(args) = Command::parse_from(words).action else {
-            panic!("not a server");
-        };
-        Ok(settings(&args)?.peers.into_iter().collect())
-    }
-
-    #[test]
-    fn peer_list_accepts_spaces_and_trailing_comma() {
-        let expected = [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002")];
-        let expected = expected.map(|(id, address)| (id, address.to_owned()));
-        for text in [
-            "1=127.0.0.1:7001,2=127.0.0.1:7002",
-            "1=127.0.0.1:7001, 2=127.0.0.1:7002,",
-        ] {
-            assert_eq!(peers(text).unwrap(), expected, "{text:?}");
-        }
-        for (text, reason) in [
-            (
-                "x=127.0.0.1:7001",
-                "\"x\" in x=127.0.0.1:7001 is not a server's number",
-            ),
-            ("127.0.0.1:7001", "not ID=HOST:PORT: 127.0.0.1:7001"),
-            ("1=a:1,1=b:1", "server 1 is named twice"),
-        ] {
-            let error = format!("{:#}", peers(text).unwrap_err());
-            assert!(error.starts_with(reason), "{error}");
-        }
-    }
+    let _keeps_the_lower_limit = setrlimit(Resource::Nofile, raised);
 }

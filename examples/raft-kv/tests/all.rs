@@ -1,12 +1,7 @@
 //! Integration tests that run servers as processes, and use the commands that talk to them.
 
 mod commands;
-mod copies;
-mod failures;
-mod large_state;
-mod limits;
-mod membership;
-mod names;
+mod faults;
 mod recovery;
 mod tls;
 
@@ -20,7 +15,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raft_kv::client::Client;
-use raft_kv::protocol::{Operation, Status};
+use raft_kv::store::GROUP;
+use raft_node::Status;
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -151,13 +147,21 @@ impl Cluster {
 
     fn client_of(&self, ids: impl IntoIterator<Item = u64>) -> Client {
         let addresses = ids.into_iter().map(|id| self.addresses[&id].clone());
-        Client::new("raft-kv", &addresses.collect::<Vec<_>>(), TIMEOUT)
+        raft_node::Client::new("raft-kv", addresses, None)
+            .with_timeout(TIMEOUT)
+            .blocking()
     }
 
     fn status(&self, id: u64) -> Option<Status> {
-        let address = [self.addresses[&id].clone()];
-        Client::new("raft-kv", &address, Duration::from_millis(300))
-            .status()
+        let client = raft_node::Client::<raft_kv::store::Store>::new(
+            "raft-kv",
+            [&self.addresses[&id]],
+            None,
+        );
+        client
+            .with_retry_timeout(Duration::ZERO)
+            .blocking()
+            .local_status(GROUP)
             .ok()
     }
 
@@ -182,8 +186,9 @@ impl Cluster {
     fn leader(&self) -> u64 {
         self.wait_for_value("a leader", |cluster| {
             let all = cluster.running.keys().filter_map(|id| cluster.status(*id));
-            let latest = all.max_by_key(|status| (status.term, status.role == "leader"))?;
-            (latest.role == "leader").then_some(latest.node)
+            all.max_by_key(|status| status.leadership.term)?
+                .leadership
+                .leader
         })
     }
 
@@ -231,9 +236,4 @@ fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
     command.args(arguments);
     command
-}
-
-fn put_operation<'a>(key: &'a str, value: &'a [u8]) -> Operation<'a> {
-    let key = key.as_bytes();
-    Operation::Put { key, value }
 }

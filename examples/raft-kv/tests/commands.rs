@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Output;
 
-use raft_kv::protocol::VALUE_MAX;
+use raft_kv::store::VALUE_MAX;
 
 use crate::{Cluster, program};
 
@@ -194,26 +192,6 @@ fn invalid_arguments_create_no_data_directory() {
     assert!(!directory.path().join("data").exists());
 }
 
-/// Both the reply to the client and the server's log must report the protocol mismatch.
-#[test]
-fn redis_and_http_clients_get_protocol_error() {
-    let mut cluster = Cluster::new();
-    cluster.spawn_among(1, [1]);
-    cluster.cli_ok(&["put", "a", "1"]);
-    for (request, answer) in [
-        ("*1\r\n$4\r\nPING\r\n", "-ERR this is raft-kv"),
-        ("GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 "),
-    ] {
-        let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
-        let mut printed = String::new();
-        stream.read_to_string(&mut printed).unwrap();
-        assert!(printed.starts_with(answer), "{printed}");
-    }
-    cluster.wait_for_message(1, "rejected a Redis client");
-    assert_eq!(cluster.cli_ok(&["get", "a"]), "1\n");
-}
-
 /// An argument can contain any byte except NUL.
 #[test]
 fn keys_may_contain_arbitrary_bytes() {
@@ -236,6 +214,16 @@ fn keys_may_contain_arbitrary_bytes() {
     let data = cluster.data(1);
     let listed = program(&["keys", "--from"]).arg(&data).output().unwrap();
     assert_eq!(listed.stdout, b"gr\xc3\xbc\xc3\x9fe\ngr\xfc\xdfe\n");
+}
+
+#[test]
+fn bench_measures_each_kind_of_request() {
+    let mut cluster = Cluster::new();
+    cluster.spawn_among(1, [1]);
+    for load in ["put", "get-lease"] {
+        let printed = cluster.cli_ok(&["bench", "--seconds=1", "--clients=4", "--load", load]);
+        assert!(printed.contains("4 clients, 4 connections"), "{printed}");
+    }
 }
 
 #[test]

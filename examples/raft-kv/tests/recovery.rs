@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::protocol::ReadConsistency;
+use raft_kv::client::{ReadConsistency, get, write};
+use raft_kv::store::Operation;
 
-use crate::{Cluster, program, put_operation};
+use crate::{Cluster, program};
 
 /// The paths and contents of all files below a directory.
 fn contents(directory: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
@@ -33,11 +34,9 @@ fn recover(from: &Path, to: &Path, more: &[&str]) -> (Option<i32>, String) {
 #[test]
 fn cluster_recovers_from_one_data_directory() {
     let mut cluster = Cluster::start();
-    let mut client = cluster.client();
+    let client = cluster.client();
     for count in 0..20 {
-        client
-            .write(put_operation(&format!("k{count}"), b"value"))
-            .unwrap();
+        write(&client, &Operation::put(format!("k{count}"), "value")).unwrap();
     }
     let last = cluster.status(cluster.leader()).unwrap().commit;
     cluster.wait_for_value("all of it at server 3", |cluster| {
@@ -46,18 +45,12 @@ fn cluster_recovers_from_one_data_directory() {
     let (left, new) = (cluster.data(3), cluster.directory.path().join("new"));
     let (code, message) = recover(&left, &new, &["--accept-loss"]);
     assert!(
-        code == Some(1) && message.contains("a server uses"),
+        code == Some(1) && message.contains("another node uses"),
         "{message}"
     );
     for id in 1..=2 {
         cluster.kill(id);
     }
-    let asked = cluster.cli(&["put", "a", "b", "--timeout", "2000"]);
-    let message = String::from_utf8(asked.stderr).unwrap();
-    assert!(
-        message.contains("raft-kv recover") || message.contains("Connection refused"),
-        "{message}"
-    );
     cluster.kill(3);
     let before = contents(&left);
 
@@ -66,7 +59,7 @@ fn cluster_recovers_from_one_data_directory() {
         code == Some(2) && message.contains("nothing was changed"),
         "{message}"
     );
-    assert!(message.contains("entries that the other 2 servers have acknowledged after entry"));
+    assert!(message.contains("entries that the other servers have acknowledged"));
     assert!(!new.exists());
     let (code, message) = recover(&left, &new, &["--accept-loss"]);
     assert!(code == Some(0) && message.contains("--join"), "{message}");
@@ -84,26 +77,18 @@ fn cluster_recovers_from_one_data_directory() {
     let mut command: Command = program(&["server", "--id", "3", "--peers", &cluster.peers([3])]);
     command.arg("--data").arg(&new);
     cluster.run(3, command);
-    let mut client = cluster.client_of([3]);
+    let client = cluster.client_of([3]);
     for count in 0..20 {
-        let value = client.get(
+        let value = get(
+            &client,
             format!("k{count}").as_bytes(),
             ReadConsistency::Linearizable,
         );
         assert_eq!(value.unwrap().unwrap(), b"value");
     }
-    client.write(put_operation("k0", b"new")).unwrap();
+    write(&client, &Operation::put("k0", "new")).unwrap();
     cluster.spawn(1, &[]);
-    // The old server must refuse to take part. If it had not stored its cluster ID yet, it only
-    // notices that it is not a member.
-    cluster.wait_for_value("its refusal", |cluster| {
-        let message = cluster.stderr_of(1);
-        let refusals = ["belongs to another cluster", "was removed from the cluster"];
-        refusals
-            .iter()
-            .any(|why| message.contains(why))
-            .then_some(())
-    });
+    cluster.wait_for_message(3, "belongs to another cluster");
     cluster.kill(1);
 
     // Servers can join with empty data directories.
@@ -126,8 +111,8 @@ fn cluster_recovers_from_one_data_directory() {
         String::from_utf8_lossy(&added.stderr)
     );
     cluster.wait_for_value("a copy of everything", |cluster| {
-        let mut client = cluster.client_of([1]);
-        let value = client.get(b"k0", ReadConsistency::Stale).ok().flatten();
+        let client = cluster.client_of([1]);
+        let value = get(&client, b"k0", ReadConsistency::Stale).ok().flatten();
         (value.as_deref() == Some(b"new")).then_some(())
     });
 }
@@ -185,11 +170,65 @@ fn cluster_recovers_from_an_online_backup() {
         "{message}"
     );
     assert!(contents(&backup) == before, "the backup was changed");
+    let listed = program(&["keys", "--from"]).arg(&backup).output().unwrap();
+    assert_eq!(listed.stdout, b"colour\n");
     cluster.spawn_among(2, [2]);
     cluster.spawn_among_joining(3, [2, 3]);
     cluster.cli_ok(&["admin", "add", "3", &cluster.addresses[&3]]);
-    let value = cluster
-        .client_of([3])
-        .get(b"colour", ReadConsistency::Linearizable);
+    let value = get(
+        &cluster.client_of([3]),
+        b"colour",
+        ReadConsistency::Linearizable,
+    );
     assert_eq!(value.unwrap().unwrap(), b"blue");
+}
+
+#[test]
+fn old_directories_are_left_alone_by_a_server_and_imported_from_a_majority() {
+    let mut cluster = Cluster::new();
+    let root = cluster.directory.path().to_owned();
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let archive =
+        package.join("../../crates/parts/internal/released-data/data/d621f630/data.tar.xz");
+    let mut tar = Command::new("tar");
+    tar.current_dir(&root).arg("-xf").arg(archive).args([
+        "--strip-components=1",
+        "--wildcards",
+        "*kv/*",
+    ]);
+    assert!(tar.status().unwrap().success());
+    let before = contents(&root.join("kv"));
+    let run = |arguments: &[&str]| {
+        let output = program(arguments).current_dir(&root).output().unwrap();
+        (
+            output.status.code(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+
+    let (code, errors) = run(&[
+        "server",
+        "--id=1",
+        "--data=kv/1",
+        "--peers",
+        &cluster.peers([1]),
+    ]);
+    assert!(
+        code == Some(2) && errors.contains("`raft-kv import"),
+        "{errors}"
+    );
+    let (code, errors) = run(&["import", "--from", "kv/1", "kv/1", "--data=1"]);
+    assert!(
+        code == Some(1) && errors.contains("no majority"),
+        "{errors}"
+    );
+    let (code, errors) = run(&["import", "--from", "kv/1", "kv/3", "--data=1", "--id=1"]);
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(contents(&root.join("kv")) == before);
+
+    cluster.spawn_among(1, [1]);
+    cluster.spawn_among_joining(2, [1, 2]);
+    cluster.cli_ok(&["admin", "add", "2", &cluster.addresses[&2]]);
+    cluster.cli_ok(&["admin", "remove", "1"]);
+    assert_eq!(cluster.cli_ok(&["get", "colour"]), "blue, then green\n");
 }

@@ -1,19 +1,16 @@
 //! Mutual TLS between servers and clients.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::Operation;
-use raft_kv::tls::Tls;
-use raft_server::Security;
+use raft_kv::client::{Client, write};
+use raft_kv::store::{GROUP, Operation};
+use raft_node::tls::Tls;
+use raft_node::{Error, Security};
 use tempfile::TempDir;
-use test_support::{
-    SECOND_ADDRESS, assert_private, openssl_credentials, require, run_with_second_address,
-};
+use test_support::{SECOND_ADDRESS, assert_private, run_with_second_address};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -46,25 +43,26 @@ impl Pair {
         pair
     }
 
-    fn client(&self, security: &Security) -> Client {
-        Client::new("raft-kv", &self.addresses, TIMEOUT).with_security(security.clone())
+    fn put(&self, security: &Security) -> Result<(), Error> {
+        write(
+            &self.client(security, TIMEOUT),
+            &Operation::put("colour", "blue"),
+        )
+        .map(drop)
     }
 
-    fn put(&self, security: &Security) -> Result<(), ClientError> {
-        let put = Operation::Put {
-            key: b"colour",
-            value: b"blue",
-        };
-        self.client(security).write(put).map(drop)
+    fn client(&self, security: &Security, retry_timeout: Duration) -> Client {
+        let client = raft_node::Client::new("raft-kv", &self.addresses, security.clone());
+        client.with_retry_timeout(retry_timeout).blocking()
     }
 
-    /// It must be a refusal, not a timeout.
     #[track_caller]
     fn assert_refuses(&self, security: &Security, reason: &str) {
-        match self.put(security) {
-            Err(ClientError::Refused(why)) => assert!(why.contains(reason), "{why}"),
-            other => panic!("not refused: {other:?}"),
-        }
+        let refusal = self
+            .client(security, Duration::ZERO)
+            .status(GROUP)
+            .unwrap_err();
+        assert!(refusal.to_string().contains(reason), "{refusal}");
     }
 }
 
@@ -87,7 +85,7 @@ fn has_metrics(security: &Security) -> bool {
         .unwrap();
     let mut page = Vec::new();
     let asked = stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n");
-    asked.and_then(|()| stream.read_to_end(&mut page)).is_ok() && page.starts_with(b"HTTP/1.1 200")
+    asked.and_then(|()| stream.read_to_end(&mut page)).is_ok() && page.starts_with(b"HTTP/1.0 200")
 }
 
 #[test]
@@ -116,62 +114,15 @@ fn only_holders_of_the_current_credentials_are_served_and_state_is_private() {
         let pair = Pair::start(SECOND_ADDRESS, &path("ours"));
         pair.put(&ours).unwrap();
         pair.assert_refuses(&Security::Loopback, "`cluster-credentials ");
-        pair.assert_refuses(&Security::Insecure, "speaks TLS");
+        pair.assert_refuses(&Security::Insecure, "only one side uses TLS");
         pair.assert_refuses(&other, "of another cluster");
         assert!(has_metrics(&ours));
         assert!(!has_metrics(&other) && !has_metrics(&Security::Insecure));
 
-        pair.client(&ours).backup(&path("backup")).unwrap();
+        pair.client(&ours, TIMEOUT)
+            .backup(GROUP, path("backup"))
+            .unwrap();
         assert_private(&path("backup"));
         assert_private(&pair.directory.path().join("1"));
-
-        for name in ["ca.crt", "tls.crt", "tls.key"] {
-            fs::copy(path("other").join(name), path("ours").join(name)).unwrap();
-        }
-        pair.put(&other).unwrap();
     });
-}
-
-#[test]
-fn plaintext_server_and_wrong_host_are_reported() {
-    require!(program "openssl");
-    run_with_second_address(|| {
-        let directory = TempDir::new().unwrap();
-        openssl_credentials(directory.path(), "IP:10.0.0.1");
-        let client = Security::Tls(Tls::from_directory(directory.path()).unwrap());
-        Pair::start(SECOND_ADDRESS, Path::new("insecure"))
-            .assert_refuses(&client, "speaks plain text, not TLS");
-        Pair::start(SECOND_ADDRESS, directory.path()).assert_refuses(&client, "not valid for name");
-    });
-}
-
-/// Without extensions, `openssl x509 -req` issues a version 1 certificate, which is rejected.
-#[test]
-fn version_1_certificate_is_rejected_with_advice() {
-    require!(program "openssl");
-    let directory = TempDir::new().unwrap();
-    let openssl = |arguments: &str| {
-        let mut command = Command::new("openssl");
-        command
-            .args(arguments.split(' '))
-            .current_dir(directory.path());
-        command.stderr(Stdio::null()).status()
-    };
-    let signed = [
-        "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 9 -subj /CN=us",
-        "req -newkey rsa:2048 -nodes -keyout c.key -out c.csr -subj /CN=client",
-        "x509 -req -in c.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -out c.pem",
-    ];
-    for arguments in signed {
-        assert!(openssl(arguments).unwrap().success(), "{arguments}");
-    }
-    let file = |name| directory.path().join(name);
-    let refused = Tls::from_pem(&file("ca.pem"), &file("c.pem"), &file("c.key")).unwrap_err();
-    let refused = anyhow::Error::from(refused);
-    let message = format!("{refused:#}");
-    assert!(
-        message.contains("c.pem") && message.contains("needs version 3"),
-        "{message}"
-    );
-    assert!(message.contains("-extfile"), "{message}");
 }

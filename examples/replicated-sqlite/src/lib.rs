@@ -14,7 +14,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use raft_node::{
-    Batch, CheckpointRecords, Context, QueryFn, SaveFn, SnapshotReader, SnapshotWriter,
+    Batch, CheckpointRecords, Context, DigestFn, QueryFn, SaveFn, SnapshotReader, SnapshotWriter,
     StateMachine,
 };
 use rusqlite::Connection;
@@ -30,6 +30,8 @@ const FILE_SETTINGS: &str = "PRAGMA auto_vacuum = FULL";
 const WRITER_SETTINGS: &str =
     "PRAGMA journal_mode = WAL; PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY";
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS raft_checkpoint (key INTEGER PRIMARY KEY, value)";
+/// SQLite fixes the view of a transaction at its first read.
+const READ_TRANSACTION: &str = "BEGIN; PRAGMA schema_version";
 /// Shrinks the files, unless that would have to wait for a reader.
 const SHRINK: &str =
     "PRAGMA busy_timeout = 0; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 5000";
@@ -169,7 +171,7 @@ impl Database {
 
     /// Opens a read transaction, which later commits do not change.
     fn freeze(&self) -> io::Result<SaveFn> {
-        let reader = self.place.connect("BEGIN; PRAGMA schema_version")?;
+        let reader = self.place.connect(READ_TRANSACTION)?;
         let directory = self.place.directory.join("outgoing");
         Ok(Box::new(move |output| {
             let _left_by_a_crash = fs::remove_dir_all(&directory);
@@ -233,8 +235,15 @@ impl StateMachine for Database {
     }
 
     // Equal rows can be stored in different pages, so the files cannot be compared.
-    fn digest(&self) -> io::Result<Option<u64>> {
-        digest::of(&self.writer).map(Some).map_err(db_error)
+    fn digest_in_background(&self) -> io::Result<Option<DigestFn>> {
+        let reader = self.place.connect(READ_TRANSACTION)?;
+        Ok(Some(Box::new(move || {
+            digest::of(&reader).map_err(db_error)
+        })))
+    }
+
+    fn free_bytes(&self) -> u64 {
+        raft_node::disk::free_bytes(&self.place.directory)
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {

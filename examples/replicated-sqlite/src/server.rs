@@ -2,18 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path, PathBuf};
-use std::time::Duration;
-use std::{fs, io, thread};
+use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
-use metrics_exporter_prometheus::PrometheusBuilder;
 use raft_node::{Config, DataDir, Group, GroupId, Node, NodeId, Security, Tcp, backup};
 use replicated_sqlite::Database;
-use tcp_mesh::{Acceptor, Port, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,10 +26,9 @@ pub(crate) struct Options {
     id: NodeId,
     /// The directory for its log and its database.
     data: PathBuf,
-    /// How the node starts. Without this, an empty directory is taken for a new cluster of --nodes,
-    /// also if it is empty by mistake.
+    /// How the node starts.
     #[arg(long)]
-    start: Option<Start>,
+    start: Start,
     /// With `--start bootstrap`, begin with the database in this backup.
     #[arg(long)]
     restore: Option<PathBuf>,
@@ -59,14 +55,14 @@ pub(crate) async fn serve(
     nodes: BTreeMap<NodeId, String>,
     security: Security,
 ) -> Result<()> {
-    let is_founder = options.start == Some(Start::Bootstrap);
+    let is_founder = options.start == Start::Bootstrap;
     ensure!(
         is_founder || options.restore.is_none(),
         "--restore needs --start bootstrap"
     );
     // The recorder must be installed before the node starts.
     if let Some(address) = options.metrics {
-        serve_metrics(security.listen(&address).context(address)?)?;
+        example_support::metrics::serve(security.listen(&address).context(address)?)?;
     }
     let address = nodes.get(&options.id).context("ID is not in --nodes")?;
     let mut config = Config::new(CLUSTER, options.id, address);
@@ -76,14 +72,13 @@ pub(crate) async fn serve(
     let disk = DataDir::open(&options.data)?;
     let open = opener(options.data.clone());
     let node = match options.start {
-        Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
-        Some(Start::Join) => Node::join(config, disk, transport, open).await?,
-        Some(Start::Reopen) => Node::reopen(config, disk, transport, open).await?,
-        None => Node::start(config, disk, transport, open).await?,
+        Start::Bootstrap => Node::bootstrap(config, disk, transport, open).await?,
+        Start::Join => Node::join(config, disk, transport, open).await?,
+        Start::Reopen => Node::reopen(config, disk, transport, open).await?,
     };
     if let Some(backup) = options.restore {
         node.restore_group(GROUP, &nodes, backup).await?;
-    } else if is_founder || options.start.is_none() && node.groups().await?.is_empty() {
+    } else if is_founder {
         node.create_group(GROUP, &nodes).await?;
     }
     if let Err(error) = serve_backups(&options.data, node.group(GROUP)) {
@@ -161,32 +156,5 @@ pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
     socket.read_to_string(&mut answer).await?;
     ensure!(!answer.is_empty(), "the node has stopped during the backup");
     ensure!(answer == DONE, "the backup has failed: {answer}");
-    Ok(())
-}
-
-/// Answers every HTTP request with the node's metrics.
-fn serve_metrics(port: Port) -> Result<()> {
-    let metrics = PrometheusBuilder::new().install_recorder()?;
-    let answer = |mut stream: Stream, page: String| {
-        let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n";
-        let response = format!("{head}Content-Length: {}\r\n\r\n{page}", page.len());
-        stream.socket().set_nonblocking(false)?;
-        stream
-            .socket()
-            .set_write_timeout(Some(Duration::from_secs(5)))?;
-        stream.write_all(response.as_bytes())
-    };
-    thread::spawn(move || {
-        let mut acceptor = Acceptor::new(port);
-        loop {
-            match acceptor.try_accept(|stream, (): &mut ()| stream.read(&mut [0; 4096])) {
-                // An error affects only this request.
-                Ok((stream, (), _)) => _ = answer(stream, metrics.render()),
-                Err(_) => thread::sleep(Duration::from_millis(20)),
-            }
-            // This drains the histograms, which would grow without requests.
-            metrics.run_upkeep();
-        }
-    });
     Ok(())
 }

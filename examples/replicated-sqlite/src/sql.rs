@@ -28,7 +28,7 @@ pub struct Sql {
     /// The statements, separated by semicolons.
     pub text: String,
     /// The values of `?1`, `?2` and so on, or of each `?` in turn: `7`, `0.5`, `NULL`, `X'0A'` or
-    /// `'7'`. Anything else is text.
+    /// `'7'`. Anything else is text, also `1.10`: write `real:1.10` for that number.
     #[arg(allow_negative_numbers = true)]
     pub parameters: Vec<String>,
 }
@@ -39,6 +39,9 @@ impl Sql {
     pub fn typed(mut self) -> Self {
         if !self.is_typed() {
             self.text.insert_str(0, TYPED);
+            for parameter in &mut self.parameters {
+                *parameter = value::disambiguate(parameter);
+            }
         }
         self
     }

@@ -2,6 +2,21 @@
 
 use rusqlite::types::{Value, ValueRef};
 
+/// Rewrites a parameter for [`parse`], which stored commands rely on. A number that would be
+/// printed differently, such as the version `1.10`, becomes text unless it is marked with `real:`.
+pub(crate) fn disambiguate(text: &str) -> String {
+    let marked = text
+        .strip_prefix("real:")
+        .and_then(|it| it.parse::<f64>().ok());
+    if let Some(number) = marked.filter(|it| it.is_finite()) {
+        return literal(ValueRef::Real(number));
+    }
+    match parse_real(text) {
+        Some(number) if literal((&number).into()) != text => format!("'{text}'"),
+        _ => text.to_owned(),
+    }
+}
+
 /// Reads a literal. Anything else is text as it stands, such as `Ada` or `007`.
 pub(crate) fn parse(text: &str) -> Value {
     let integer = text.parse().ok().map(Value::Integer);

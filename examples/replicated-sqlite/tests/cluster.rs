@@ -47,7 +47,13 @@ impl Cluster {
     pub(crate) fn restart(&mut self, server: usize) {
         self.kill(server);
         let (id, mut command) = ((server + 1).to_string(), self.command());
+        let start = match server {
+            _ if self.directory.path().join(&id).exists() => "--start=reopen",
+            0 => "--start=bootstrap",
+            _ => "--start=join",
+        };
         let options = [
+            start,
             "--snapshot-bytes",
             "4000",
             "--metrics",

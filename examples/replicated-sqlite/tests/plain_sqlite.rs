@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft_node::disk::Disk;
-use raft_node::host::{Host, Request};
+use raft_node::host::{Host, Request, Start};
 use raft_node::{Config, NodeError};
 use raft_node_sim::cluster::{Application, Cluster, SECOND};
 use replicated_sqlite::{Database, Outcome};
@@ -56,9 +56,15 @@ const VALUES: &[&str] = &[
 struct Replica(TempDir);
 
 impl Application for Replica {
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError> {
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError> {
         let path = self.0.path().to_owned();
-        Host::open(config, disk, seed, move |_| Database::open(&path))
+        Host::open(start, config, disk, seed, move |_| Database::open(&path))
     }
 }
 

@@ -110,9 +110,29 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
     let typed = "SELECT ?, ?, ?; SELECT ?, ?, ?, ?; SELECT ?2";
     assert_eq!(
         succeeds(&[
-            "execute", typed, "-1", "0.50", "NULL", "X'0a'", "'7'", "007", "Ada"
+            "execute",
+            typed,
+            "-1",
+            "real:0.50",
+            "NULL",
+            "X'0a'",
+            "'7'",
+            "007",
+            "Ada"
         ]),
         "-1, 0.5, NULL\nX'0A', '7', '007', 'Ada'\n0.5\n"
+    );
+    assert_eq!(
+        succeeds(&[
+            "query",
+            "SELECT ?, ?, ?, ?, ?",
+            "1.10",
+            "+1.5",
+            "1.",
+            "1.5",
+            "real:2"
+        ]),
+        "'1.10', '+1.5', '1.', 1.5, 2.0\n"
     );
     let surplus = cluster.run(&["execute", "INSERT INTO t (a) VALUES (?)", "1", "2"]);
     assert!(String::from_utf8_lossy(&surplus.stderr).contains("1 of 2 parameters"));

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use raft_node::disk::Disk;
-use raft_node::host::{Host, Request};
+use raft_node::host::{Host, Request, Start};
 use raft_node::{Config, Context, NodeError, SnapshotReader, SnapshotWriter, StateMachine};
 use raft_node_sim::cluster::{self as sim, Application, SECOND};
 use replicated_sqlite::{Database, Outcome, Sql};
@@ -47,10 +47,16 @@ impl StateMachine for Outdated {
 struct Program(Option<TempDir>);
 
 impl Application for Program {
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError> {
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError> {
         match self.0.as_ref().map(|it| it.path().to_owned()) {
-            Some(path) => Host::open(config, disk, seed, move |_| Database::open(&path)),
-            None => Host::open(config, disk, seed, |_| Ok(Outdated)),
+            Some(path) => Host::open(start, config, disk, seed, move |_| Database::open(&path)),
+            None => Host::open(start, config, disk, seed, |_| Ok(Outdated)),
         }
     }
 }

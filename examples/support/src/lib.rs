@@ -15,6 +15,8 @@ pub mod demo;
 pub mod demo_tests;
 #[cfg(feature = "load")]
 pub mod load;
+#[cfg(feature = "metrics")]
+pub mod metrics;
 pub mod program;
 #[cfg(feature = "under-kvm")]
 pub mod under_kvm;

@@ -129,8 +129,6 @@ mod histories;
 #[cfg(feature = "full")]
 mod kernel_loader;
 #[cfg(feature = "full")]
-mod kv_frames;
-#[cfg(feature = "full")]
 mod kvm_requests;
 #[cfg(feature = "full")]
 mod kvm_state;
@@ -187,11 +185,11 @@ mod x86_emulate;
 #[cfg(feature = "full")]
 pub use self::{
     ac97::ac97, apic::apic, client_histories::client_histories, disk_image::disk_image,
-    histories::histories, kernel_loader::kernel_loader, kv_frames::kv_frames,
-    kvm_requests::kvm_requests, kvm_state::kvm_state, machine_state::machine_state,
-    migration_frames::migration_frames, pc_devices::pc_devices, pci_bars::pci_bars,
-    pci_config::pci_config, raft_node_files::raft_node_files, raft_node_packets::raft_node_packets,
-    replay_log::replay_log, saved_machine::saved_machine, shfs_volume::shfs_volume, sriov::sriov,
+    histories::histories, kernel_loader::kernel_loader, kvm_requests::kvm_requests,
+    kvm_state::kvm_state, machine_state::machine_state, migration_frames::migration_frames,
+    pc_devices::pc_devices, pci_bars::pci_bars, pci_config::pci_config,
+    raft_node_files::raft_node_files, raft_node_packets::raft_node_packets, replay_log::replay_log,
+    saved_machine::saved_machine, shfs_volume::shfs_volume, sriov::sriov,
     stream_restore::stream_restore, vfio_user_messages::vfio_user_messages, virtio_9p::virtio_9p,
     virtio_balloon::virtio_balloon, virtio_blk::virtio_blk, virtio_console::virtio_console,
     virtio_fs::virtio_fs, virtio_gpu::virtio_gpu, virtio_net::virtio_net, virtio_scsi::virtio_scsi,

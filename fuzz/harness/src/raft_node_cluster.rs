@@ -7,7 +7,7 @@ use std::{io, mem};
 
 use arbitrary::{Result, Unstructured};
 use raft_node::backup::Imported;
-use raft_node::host::{Host, Output, Request, Response};
+use raft_node::host::{Host, Output, Request, Response, Start};
 use raft_node::{
     Batch, CheckpointRecords, Config, Context, GroupId, NodeId, SnapshotReader, SnapshotWriter,
     StateMachine,
@@ -29,26 +29,23 @@ const POLLS_MAX: usize = 1_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Engine {
     InMemory,
-    Persists,
     CommitsBatches,
 }
 
 impl Engine {
-    pub(crate) const ALL: [Self; 3] = [Self::InMemory, Self::Persists, Self::CommitsBatches];
+    pub(crate) const ALL: [Self; 2] = [Self::InMemory, Self::CommitsBatches];
 }
 
 /// The state that an engine keeps across restarts of its host.
 #[derive(Default)]
 pub(crate) struct Committed {
     sum: u64,
-    pub(crate) checkpoint: Option<Vec<u8>>,
     pub(crate) records: BTreeMap<u16, Vec<u8>>,
 }
 
 /// Adds up its commands.
 struct Sum {
     sum: u64,
-    persists: bool,
     committed: Arc<Mutex<Committed>>,
 }
 
@@ -84,18 +81,6 @@ impl StateMachine for Sum {
     fn clear(&mut self) -> io::Result<()> {
         self.sum = 0;
         Ok(())
-    }
-
-    fn persist(&mut self, checkpoint: &[u8]) -> io::Result<bool> {
-        if self.persists {
-            let mut engine = self.committed();
-            (engine.sum, engine.checkpoint) = (self.sum, Some(checkpoint.to_vec()));
-        }
-        Ok(self.persists)
-    }
-
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.committed().checkpoint.clone())
     }
 }
 
@@ -139,7 +124,6 @@ impl StateMachine for BatchedSum {
     fn open_scratch(&self) -> io::Result<Option<Self>> {
         Ok(Some(Self(Sum {
             sum: 0,
-            persists: false,
             committed: Arc::default(),
         })))
     }
@@ -156,6 +140,7 @@ pub(crate) fn query() -> Request {
 /// A host whose jobs run at once. Its address is its ID.
 pub(crate) struct Node {
     id: NodeId,
+    is_founder: bool,
     engine: Engine,
     pub(crate) disk: Arc<SimDisk>,
     pub(crate) committed: Arc<Mutex<Committed>>,
@@ -169,9 +154,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(id: NodeId, engine: Engine) -> Self {
+    pub(crate) fn new(id: NodeId, is_founder: bool, engine: Engine) -> Self {
         let mut node = Self {
             id,
+            is_founder,
             engine,
             disk: Arc::default(),
             committed: Arc::default(),
@@ -193,20 +179,22 @@ impl Node {
         (config.snapshot_bytes, config.segment_bytes) = (512, SEGMENT_BYTES);
         (self.starts, self.uptime) = (self.starts + 1, Duration::ZERO);
         let committed = self.committed.clone();
-        let persists = self.engine == Engine::Persists;
         let open = move |_| {
             Ok(Sum {
                 sum: committed.lock().expect("no panic").sum,
-                persists,
                 committed: committed.clone(),
             })
         };
         let (disk, seed) = (self.disk.clone(), self.id << 32 | self.starts);
+        let start = match self.starts == 1 && self.is_founder {
+            true => Start::Bootstrap,
+            false => Start::Join,
+        };
         let host = match self.engine {
-            Engine::CommitsBatches => {
-                Host::open(config, disk, seed, move |group| open(group).map(BatchedSum))
-            }
-            _ => Host::open(config, disk, seed, open),
+            Engine::CommitsBatches => Host::open(start, config, disk, seed, move |group| {
+                open(group).map(BatchedSum)
+            }),
+            Engine::InMemory => Host::open(start, config, disk, seed, open),
         };
         self.host = host.ok();
     }

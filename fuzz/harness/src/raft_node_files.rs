@@ -46,7 +46,7 @@ fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         return read_snapshot(u, reached);
     }
     let engine = *u.choose(&Engine::ALL[usize::from(kind == 2)..])?;
-    let mut node = Node::new(1, engine);
+    let mut node = Node::new(1, true, engine);
     node.create_group(&[1], None);
     node.run_round();
     let mut sum = 0;
@@ -62,7 +62,7 @@ fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     match kind {
         1 => {
             let backup = damaged_backup(u, &mut node, repairs)?;
-            node = Node::new(2, engine);
+            node = Node::new(2, true, engine);
             let imported = backup::import(node.disk.clone(), GROUP, 1, 0, &mut &backup[..]);
             let Ok(imported) = imported else {
                 reached.add("backup refused", true);
@@ -166,12 +166,6 @@ fn damaged_backup(u: &mut Unstructured<'_>, node: &mut Node, repairs: bool) -> R
 
 fn damage_checkpoint(u: &mut Unstructured<'_>, node: &Node, repairs: bool) -> Result<()> {
     let engine = &mut *node.committed.lock().expect("no panic");
-    if let Some(checkpoint) = &mut engine.checkpoint {
-        return match repairs {
-            true => damage_sealed(u, checkpoint),
-            false => damage_encoded(u, checkpoint),
-        };
-    }
     let (key, record) = u.choose_iter(&mut engine.records)?;
     if !repairs {
         return damage_encoded(u, record);

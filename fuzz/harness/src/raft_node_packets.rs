@@ -71,7 +71,7 @@ impl Cluster {
 fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let engine = *u.choose(&Engine::ALL)?;
     let mut cluster = Cluster {
-        nodes: [1, 2, 3].map(|id| Node::new(id, engine)),
+        nodes: [1, 2, 3].map(|id| Node::new(id, id == 1, engine)),
         isolated: None,
         batches: Vec::new(),
     };

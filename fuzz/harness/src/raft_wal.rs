@@ -9,16 +9,10 @@ use raft_log::{
 use crate::Reached;
 use crate::damage::one_in;
 
-const GOALS: &[&str] = &[
-    "log compared",
-    "history read",
-    "damage found",
-    "log reopened",
-];
+const GOALS: &[&str] = &["log compared", "damage found", "log reopened"];
 
 const CHANGES_MAX: usize = 4;
 const SEGMENT_BYTES: u64 = 4096;
-const HISTORY_BYTES: u64 = 8192;
 
 /// Hostile bytes instead of a log, or in one: recovery ends, a server starts from what it says, and
 /// what is written after it is there when the log is opened again.
@@ -54,20 +48,6 @@ fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         reached.add("log compared", true);
     }
     reached.add("damage found", !recovery.is_intact());
-    if wal.keep_history(HISTORY_BYTES).is_ok() {
-        let first = wal.first_index();
-        let entries = wal.entries(first, 2000);
-        assert!(
-            entries
-                .iter()
-                .zip(first..)
-                .all(|(entry, index)| entry.at.index == index)
-        );
-        reached.add(
-            "history read",
-            !entries.is_empty() && first <= recovery.boot.snapshot.last().index,
-        );
-    }
     // Checksums that are right over a log that is wrong are refused, not fatal.
     let _refused = Raft::new(Options::new(1, 1), &recovery.boot, 0).is_err();
     let last = recovery.boot.entries.last().map(|entry| entry.at);
@@ -101,8 +81,6 @@ fn written(u: &mut Unstructured<'_>, has_faults: bool) -> Result<(Memory, Persis
     let mut model = PersistentState::bootstrap(Membership::of([1, 2, 3]));
     model.hard_state.term = 1;
     let mut wal = Wal::create(Memory::default(), SEGMENT_BYTES, &model).expect("a good disk");
-    wal.keep_history(*u.choose(&[HISTORY_BYTES, 0])?)
-        .expect("a good disk");
     for _ in 0..u.int_in_range(0..=16_u8)? {
         if has_faults && one_in(u, 8)? {
             let faults = [

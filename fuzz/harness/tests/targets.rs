@@ -65,7 +65,6 @@ targets! {
     histories: 96,
     interpreter: 160,
     kernel_loader: 512,
-    kv_frames: 128,
     kvm_requests: 64,
     kvm_state: 128,
     machine_state: 40,

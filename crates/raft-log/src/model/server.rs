@@ -93,7 +93,11 @@ impl Server {
             self.disk.apply_write(write);
         }
         self.raft = self.disk.start_server(self.raft.id(), bounds);
-        self.machine = Machine::restore(&self.disk.snapshot);
+        self.machine = Machine::default();
+        // The only action of a new server restores its snapshot.
+        for action in self.raft.actions().collect::<Vec<_>>() {
+            self.execute_action(action, &mut Effects::default());
+        }
     }
 
     /// Executes the server's actions, then normalizes its state.
@@ -196,7 +200,6 @@ impl Disk {
             hard_state: self.hard_state,
             entries: self.entries.clone(),
             snapshot: self.snapshot.clone(),
-            applied: self.snapshot.last().index,
             ..PersistentState::joining()
         };
         let mut raft = Raft::new(options, &state, 0).expect("a disk that this code wrote");

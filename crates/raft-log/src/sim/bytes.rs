@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use crate::rng::Rng;
 use crate::wal::{Fault, Memory, RecordInfo, Recovery, Storage, Wal};
-use crate::{Entries, Index, PersistentState, Position, Write};
+use crate::{PersistentState, Position, Write};
 
 const SEGMENT_BYTES: u64 = 4096;
 const HEADER_BYTES: u64 = 160;
@@ -18,7 +18,6 @@ pub(super) struct WalDisk {
     /// `None` only while the WAL is being opened.
     wal: Option<Wal<Memory>>,
     rng: Rng,
-    history_bytes: u64,
 }
 
 impl WalDisk {
@@ -27,26 +26,7 @@ impl WalDisk {
         Self {
             wal: Some(wal),
             rng: Rng(seed),
-            history_bytes: 0,
         }
-    }
-
-    pub(super) fn keep_history(&mut self) {
-        self.history_bytes = u64::MAX;
-        let wal = self.wal.as_mut().expect(DISK_NEVER_FAILS);
-        wal.keep_history(self.history_bytes)
-            .expect(DISK_NEVER_FAILS);
-    }
-
-    pub(super) fn first_index(&self) -> Index {
-        self.wal.as_ref().expect(DISK_NEVER_FAILS).first_index()
-    }
-
-    pub(super) fn entries(&mut self, first: Index, bytes: u64) -> Entries {
-        self.wal
-            .as_mut()
-            .expect(DISK_NEVER_FAILS)
-            .entries(first, bytes)
     }
 
     /// Makes all writes durable in one commit.
@@ -114,10 +94,8 @@ impl WalDisk {
     }
 
     fn open(&mut self, disk: Memory) -> Result<Recovery, String> {
-        let (mut wal, recovery) =
+        let (wal, recovery) =
             Wal::open(disk, SEGMENT_BYTES).map_err(|error| format!("no log: {error}"))?;
-        wal.keep_history(self.history_bytes)
-            .expect(DISK_NEVER_FAILS);
         self.wal = Some(wal);
         Ok(recovery)
     }

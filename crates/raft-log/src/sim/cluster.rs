@@ -1,7 +1,6 @@
 //! The simulator's event loop, which drives the servers and injects faults.
 
 mod archive;
-mod disk_loss;
 mod extensions;
 mod faults;
 mod syncs;
@@ -17,13 +16,12 @@ use super::clients::{Clients, Request};
 use super::disk::Disk;
 use super::invariants::InvariantChecker;
 use super::machine::{Command, StateMachine};
-use super::{Coverage, DiskLoss, Fault, Outcome, Scenario, Violation};
+use super::{Coverage, Fault, Outcome, Scenario, Violation};
 use crate::rng::Rng;
 use crate::{
     Action, Index, Membership, Message, NodeId, Options, Payload, PersistentState, Position, Raft,
     ReadMode, StateRole, Ticket,
 };
-use disk_loss::UnadmittedServer;
 use extensions::{Extensions, Packet};
 use syncs::GroupCommit;
 
@@ -75,8 +73,6 @@ enum Event {
     },
     /// Injects a random fault.
     Mischief,
-    /// Asks the leader to readmit a wiped server.
-    LetIn,
     /// The disk has read the entries that a server requested.
     Read {
         node: NodeId,
@@ -164,11 +160,6 @@ pub(crate) struct Cluster<'a> {
     checker: InvariantChecker,
     clients: Clients,
     is_healed: bool,
-    disk_loss: Option<DiskLoss>,
-    /// Each disk's contents at an earlier crash, to which the disk can be rolled back.
-    copies: BTreeMap<NodeId, PersistentState>,
-    wipe_count: u64,
-    unadmitted: Option<UnadmittedServer>,
     limits: Limits,
     /// Whether compacted entries stay on the disks.
     has_archive: bool,
@@ -182,15 +173,11 @@ pub(crate) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(super) fn new(scenario: &'a Scenario, disk_loss: Option<DiskLoss>) -> Self {
-        Self::with_history(scenario, disk_loss, false)
+    pub(super) fn new(scenario: &'a Scenario) -> Self {
+        Self::with_history(scenario, false)
     }
 
-    pub(super) fn with_history(
-        scenario: &'a Scenario,
-        disk_loss: Option<DiskLoss>,
-        has_archive: bool,
-    ) -> Self {
+    pub(super) fn with_history(scenario: &'a Scenario, has_archive: bool) -> Self {
         let mut cluster = Self {
             scenario,
             limits: Limits::sample(&mut Rng(scenario.seed ^ 0x11_11)),
@@ -204,10 +191,6 @@ impl<'a> Cluster<'a> {
             checker: InvariantChecker::default(),
             clients: Clients::new(),
             is_healed: false,
-            disk_loss,
-            copies: BTreeMap::new(),
-            wipe_count: 0,
-            unadmitted: None,
             has_archive,
             read: 0,
             is_extended: false,
@@ -413,7 +396,6 @@ impl<'a> Cluster<'a> {
             Event::DeliverExtension { to, from, packet } => self.deliver(to, from, packet),
             Event::Start { node } => self.start(node),
             Event::Mischief => self.inject_fault(),
-            Event::LetIn => self.request_admission(),
             Event::Read { node, life } => self.supply_entries(node, life),
             _ => Ok(()),
         }
@@ -541,7 +523,8 @@ impl<'a> Cluster<'a> {
                     return Ok(());
                 };
                 server.machine = server.load_snapshot(&snapshot)?;
-                self.coverage.installations += u64::from(snapshot.is_manifest());
+                let is_downloaded = snapshot.is_manifest() && server.applied_index > 0;
+                self.coverage.installations += u64::from(is_downloaded);
                 server.applied_index = snapshot.last().index;
                 self.schedule_applied(node, snapshot.last().index);
             }
@@ -581,7 +564,6 @@ impl<'a> Cluster<'a> {
             .raft
             .as_ref()
             .is_some_and(|raft| raft.role() == StateRole::Leader);
-        self.apply_admission(command);
         if is_leader
             && self
                 .clients

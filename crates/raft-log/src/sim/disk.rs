@@ -19,12 +19,10 @@ pub(crate) struct Disk {
     history: Option<BTreeMap<Index, Entry>>,
     /// The WAL from which `image` is recovered, if the disk is simulated at the byte level.
     bytes: Option<WalDisk>,
-    /// The last position of the log before the disk was wiped.
-    last_before_wipe: Position,
     /// Whether the snapshot has been lost. Recovery keeps reporting the loss until a new snapshot
     /// is written, even if the log is complete again.
     lacks_snapshot: bool,
-    /// Describes an incorrect result of WAL recovery or of an archive read.
+    /// Describes an incorrect result of WAL recovery.
     pub(crate) violation: Option<String>,
 }
 
@@ -35,30 +33,14 @@ impl Disk {
             image,
             queue: VecDeque::new(),
             history: None,
-            last_before_wipe: Position::default(),
             lacks_snapshot: false,
             violation: None,
-        }
-    }
-
-    /// Creates the replacement for a wiped disk whose log ended at `last_before_wipe`.
-    pub(crate) fn wiped(
-        image: PersistentState,
-        seed: Option<u64>,
-        last_before_wipe: Position,
-    ) -> Self {
-        Self {
-            last_before_wipe,
-            ..Self::new(image, seed)
         }
     }
 
     /// Makes the disk keep the entries that future snapshots compact.
     pub(crate) fn keep_history(&mut self) {
         self.history = Some(BTreeMap::new());
-        if let Some(bytes) = &mut self.bytes {
-            bytes.keep_history();
-        }
     }
 
     pub(crate) fn keeps_history(&self) -> bool {
@@ -67,9 +49,6 @@ impl Disk {
 
     /// Returns the first index from which the disk has all entries.
     pub(crate) fn first_index(&self) -> Index {
-        if let Some(bytes) = &self.bytes {
-            return bytes.first_index();
-        }
         let mut first = self.image.snapshot.last().index + 1;
         while first > 1 && self.entry(first - 1).is_some() {
             first -= 1;
@@ -85,18 +64,7 @@ impl Disk {
 
     /// Reads up to `bytes` bytes of entries, starting at index `first`. The first two entries are
     /// returned even if they exceed the limit.
-    pub(crate) fn entries(&mut self, first: Index, bytes: u64) -> Entries {
-        if let Some(disk) = &mut self.bytes {
-            let entries = disk.entries(first, bytes);
-            let actual = entries
-                .iter()
-                .find(|entry| self.entry(entry.at.index) != Some(entry));
-            if let Some(actual) = actual {
-                let expected = self.entry(actual.at.index).map(|entry| entry.at);
-                self.violation = Some(format!("{:?} of its history for {expected:?}", actual.at));
-            }
-            return entries;
-        }
+    pub(crate) fn entries(&self, first: Index, bytes: u64) -> Entries {
         let mut remaining = bytes;
         let fits = |(slot, entry): &(usize, &Entry)| {
             let fits = *slot < 2 || entry.size() <= remaining;
@@ -147,7 +115,6 @@ impl Disk {
             if let Some(history) = &mut self.history {
                 history.extend(old);
             }
-            self.image.applied = covered;
             self.image.snapshot = snapshot;
         }
         if let Some(first) = write.entries.first() {
@@ -262,9 +229,9 @@ impl Disk {
             .rev()
             .find(|entry| entry.at.index == at.index);
         match result {
-            Some(entry) => entry.at.term == at.term || at <= self.last_before_wipe,
+            Some(entry) => entry.at.term == at.term,
             None => {
-                let floor = self.image.hard_state.floor.max(self.last_before_wipe);
+                let floor = self.image.hard_state.floor;
                 at.index <= self.image.snapshot.last().index || at <= floor
             }
         }

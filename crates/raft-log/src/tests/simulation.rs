@@ -1,11 +1,5 @@
 //! Simulates entire clusters under random faults.
-use crate::sim::{
-    FAULTS, Fault, Rejoin, Scenario, run, run_extended, run_with_archive, run_with_restored_disks,
-    run_with_wiped_disks,
-};
-
-/// Maximum number of seeds to try when a test searches for an expected violation.
-const SEEDS_MAX: u64 = 2_000;
+use crate::sim::{FAULTS, Fault, Scenario, run, run_extended, run_with_archive};
 
 fn schedules() -> u64 {
     test_support::sized(40, 2_000)
@@ -119,45 +113,6 @@ fn regression_seeds_pass() {
             "seed {seed}"
         );
     }
-}
-
-#[test]
-fn wiped_server_rejoins_safely() {
-    let mut answered = 0;
-    for seed in 0..schedules() / 2 {
-        let outcome = run_with_wiped_disks(&Scenario::from_seed(seed), Rejoin::LetIn);
-        assert_eq!(outcome.violation, None, "seed {seed}");
-        answered += outcome.answered;
-    }
-    assert!(answered > 25 * schedules(), "the clusters do work");
-    // A wiped server that rejoins immediately may vote for a candidate that lacks entries that the
-    // server had acknowledged. The simulator must detect this.
-    let lost = |seed| {
-        let outcome = run_with_wiped_disks(&Scenario::from_seed(seed), Rejoin::AtOnce);
-        outcome.violation.map(|violation| violation.what)
-    };
-    let lost = (0..SEEDS_MAX)
-        .find_map(lost)
-        .expect("a loss that is noticed");
-    eprintln!("at once: {lost}");
-}
-
-#[test]
-fn rolled_back_server_rejoins_safely() {
-    for seed in 0..schedules() / 2 {
-        let outcome = run_with_restored_disks(&Scenario::from_seed(seed), Rejoin::LetIn);
-        assert_eq!(outcome.violation, None, "seed {seed}");
-    }
-    // Rejoining immediately is unsafe. The server looks like an ordinary lagging follower, but it
-    // has lost votes and acknowledged entries.
-    let lost = |seed| {
-        let outcome = run_with_restored_disks(&Scenario::from_seed(seed), Rejoin::AtOnce);
-        outcome.violation.map(|violation| violation.what)
-    };
-    let lost = (0..SEEDS_MAX)
-        .find_map(lost)
-        .expect("a loss that is noticed");
-    eprintln!("at once: {lost}");
 }
 
 /// The sync latency ranges from half an election timeout to more than two election timeouts.

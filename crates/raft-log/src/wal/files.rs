@@ -25,21 +25,19 @@ use lock::{LOCK_FILE, Writer};
 /// that error. Reading, as [`Recovery::read`](super::Recovery::read) does, takes no lock.
 ///
 /// ```
-/// use raft_log::wal::{Files, Wal, WalError};
+/// use raft_log::wal::{Files, Wal};
 /// use raft_log::{Membership, Options, PersistentState, Raft};
 ///
 /// # let temporary = tempfile::tempdir()?;
 /// # let directory = temporary.path();
 /// let segment_bytes = 1 << 20;
-/// let (wal, state) = match Wal::open(Files::new(directory), segment_bytes) {
-///     Ok((wal, recovery)) => (wal, recovery.boot),
-///     Err(WalError::Empty) => {
-///         let state = PersistentState::bootstrap(Membership::of([1, 2, 3]));
-///         (Wal::create(Files::new(directory), segment_bytes, &state)?, state)
-///     }
-///     Err(error) => return Err(error.into()),
-/// };
-/// let raft = Raft::new(Options::new(1, 7), &state, 0)?;
+/// // Once, when the operator founds the cluster:
+/// let state = PersistentState::bootstrap(Membership::of([1, 2, 3]));
+/// Wal::create(Files::new(directory), segment_bytes, &state)?;
+///
+/// // At each start:
+/// let (wal, recovery) = Wal::open(Files::new(directory), segment_bytes)?;
+/// let raft = Raft::new(Options::new(1, 7), &recovery.boot, 0)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
@@ -143,8 +141,9 @@ impl Storage for Files {
         opened.file.sync_data()?;
         opened.is_clean = true;
         // A new file survives a crash only once its directory is synced too.
-        if !core::mem::replace(&mut opened.is_directory_synced, true) {
-            self.sync_dir()?;
+        if !opened.is_directory_synced {
+            durable_files::sync_dir(&self.directory)?;
+            opened.is_directory_synced = true;
         }
         Ok(())
     }

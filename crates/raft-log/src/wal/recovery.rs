@@ -315,7 +315,6 @@ impl Replay {
             // candidate that lacks them.
             self.hard_state.floor = acknowledged;
         }
-        let applied = snapshot.last().index;
         RecoveredLog {
             last: self.end,
             sequence: self.sequence.unwrap_or(0),
@@ -327,7 +326,6 @@ impl Replay {
                     hard_state: self.hard_state,
                     snapshot,
                     entries,
-                    applied,
                     beyond: after,
                 },
                 damage,

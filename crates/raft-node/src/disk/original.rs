@@ -7,11 +7,15 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::mem;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use raft_log::wal::{Files, Storage, StorageError};
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
+use super::spare_descriptors::SpareDescriptors;
 
 const FILE: &str = "original";
 const SEGMENT_SUFFIX: &str = ".log";
@@ -31,15 +35,21 @@ pub(super) fn is_copy(log: &Path) -> io::Result<bool> {
     Ok(times.is_some_and(|(recorded, created)| recorded != created))
 }
 
-/// Returns `None` if the file system does not keep this time.
+/// Returns `None` if the file system does not keep this time. The standard library reports it only
+/// in builds for glibc.
 fn creation_nanos(file: &File) -> Option<u128> {
-    let created = file.metadata().ok()?.created().ok()?;
-    Some(created.duration_since(UNIX_EPOCH).ok()?.as_nanos())
+    let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::BTIME).ok()?;
+    if !StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::BTIME) {
+        return None;
+    }
+    let seconds = u64::try_from(status.stx_btime.tv_sec).ok()?;
+    Some(Duration::new(seconds, status.stx_btime.tv_nsec).as_nanos())
 }
 
 /// The files of a log that is no copy.
 pub(super) struct MarkedLog {
     files: Files,
+    spares: SpareDescriptors,
     mark: PathBuf,
     renewed_at: Option<Instant>,
     /// The segments that have existed, and that the log has not removed itself.
@@ -50,6 +60,7 @@ impl MarkedLog {
     pub(super) fn new(log: &Path) -> Self {
         Self {
             files: Files::new(log),
+            spares: SpareDescriptors::new(log),
             mark: log.join(FILE),
             renewed_at: None,
             segments: BTreeSet::new(),
@@ -116,7 +127,7 @@ impl MarkedLog {
 impl Storage for MarkedLog {
     fn sync(&mut self, name: &str) -> Result<(), StorageError> {
         self.prepare_sync(name)?;
-        self.files.sync(name)
+        self.spares.retry(|| self.files.sync(name))
     }
 
     fn lock_for_wal(&mut self) -> Result<(), StorageError> {
@@ -136,12 +147,18 @@ impl Storage for MarkedLog {
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        self.files.write(name, offset, bytes)
+        self.spares.retry(|| self.files.write(name, offset, bytes))
     }
 
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
         self.segments.remove(name);
-        self.files.remove(name)
+        // An attempt that lacks a descriptor has removed the file, but not synced the directory.
+        let mut is_repeated = false;
+        self.spares
+            .retry(|| match mem::replace(&mut is_repeated, true) {
+                false => self.files.remove(name),
+                true => Ok(durable_files::sync_dir(&self.mark.with_file_name("."))?),
+            })
     }
 
     fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {

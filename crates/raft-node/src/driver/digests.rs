@@ -10,16 +10,16 @@ const INDEXES_MAX: usize = 64;
 
 /// Hashes of a replica's state after the entry `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest {
+pub(crate) struct Digest {
     /// The last applied entry.
-    pub index: Index,
+    pub(crate) index: Index,
     /// A hash of the state that does not depend on the application's version.
-    pub values: u64,
+    pub(crate) values: u64,
     /// The replica's version of the application.
-    pub version: u32,
+    pub(crate) version: u32,
     /// A hash of the state that depends on the application's types. It is compared only between
     /// replicas with the same `version`.
-    pub memory: Option<u64>,
+    pub(crate) memory: Option<u64>,
 }
 
 impl Digest {

@@ -17,7 +17,7 @@ const TRANSFER_INTERVAL: Time = 5_000_000;
 
 /// A follower's report, or the leader's reply. It may be lost, repeated or late.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct HealthMessage(Body);
+pub(crate) struct HealthMessage(Body);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Body {
@@ -43,8 +43,6 @@ pub(super) struct Health {
     confirmed: Option<Index>,
     /// A quorum that shares a digest which cannot be compared with this replica's. Otherwise empty.
     other_quorum: BTreeSet<NodeId>,
-    /// Whether the leader hands over to `other_quorum`.
-    yields_to_other_quorum: bool,
     /// Whether a new digest is needed, because the known ones cannot decide if a follower has
     /// diverged.
     is_digest_requested: bool,
@@ -53,9 +51,8 @@ pub(super) struct Health {
     /// The replicas that contradict this one while no quorum decides, each with the latest index at
     /// which it did.
     opponents: BTreeMap<NodeId, Index>,
-    /// The followers that must accept this leader's digest when no quorum decides. `None` stands
-    /// for all.
-    overruled: Option<BTreeSet<NodeId>>,
+    /// The followers that must accept this leader's digest when no quorum decides.
+    overruled: BTreeSet<NodeId>,
     /// On the leader, the followers that know that they have diverged.
     diverged: BTreeSet<NodeId>,
     has_failed: bool,
@@ -71,12 +68,14 @@ pub(super) struct Health {
 }
 
 impl Health {
+    /// A leader hands over if a quorum of another version shares a digest. A wrong state would
+    /// otherwise keep answering, because no digest could contradict it.
     fn must_yield(&self) -> bool {
-        self.yields_to_other_quorum && !self.other_quorum.is_empty()
+        !self.other_quorum.is_empty()
     }
 
     fn is_known_wrong(&self, node: NodeId) -> bool {
-        self.diverged.contains(&node) || self.overruled.iter().any(|all| all.contains(&node))
+        self.diverged.contains(&node) || self.overruled.contains(&node)
     }
 
     fn update_opponents(&mut self, own: &Digest, all: &BTreeMap<NodeId, Digest>, is_decided: bool) {
@@ -89,31 +88,25 @@ impl Health {
                 }
             }
         }
-        if let Some(overruled) = &mut self.overruled {
-            overruled.retain(|node| self.opponents.contains_key(node));
-        }
+        self.overruled
+            .retain(|node| self.opponents.contains_key(node));
     }
 }
 
 impl<P, R> Driver<P, R> {
     /// Whether the state differs from that of a quorum, or without a quorum from the leader's.
-    pub fn has_diverged(&self) -> bool {
+    pub(crate) fn has_diverged(&self) -> bool {
         self.health.has_diverged
     }
 
     /// Restores the persisted value of [`has_diverged`](Self::has_diverged) after a restart.
-    pub fn set_diverged(&mut self, has_diverged: bool) {
+    pub(crate) fn set_diverged(&mut self, has_diverged: bool) {
         self.health.has_diverged = has_diverged;
     }
 
     /// Records whether the state machine has failed, for example on a command from a later release.
-    pub fn set_failed(&mut self, has_failed: bool) {
+    pub(crate) fn set_failed(&mut self, has_failed: bool) {
         self.health.has_failed = has_failed;
-    }
-
-    /// Whether the state machine has failed, as reported with [`set_failed`](Self::set_failed).
-    pub fn has_failed(&self) -> bool {
-        self.health.has_failed
     }
 
     /// Whether the replica has not diverged, failed or stalled. Otherwise it fails all reads, and
@@ -129,17 +122,6 @@ impl<P, R> Driver<P, R> {
 
     pub(crate) fn is_stuck(&self) -> bool {
         self.health.is_stuck
-    }
-
-    /// Keeps this replica from declaring its own state right when no quorum decides.
-    pub(crate) fn leave_ties_to_operator(&mut self) {
-        self.health.overruled = Some(BTreeSet::new());
-    }
-
-    /// Makes a leader hand over if a quorum of another version shares a digest. A wrong state would
-    /// otherwise keep answering, because no digest could contradict it.
-    pub(crate) fn yield_to_other_quorum(&mut self) {
-        self.health.yields_to_other_quorum = true;
     }
 
     /// The voters that contradict this replica, while neither a quorum nor the operator has decided
@@ -163,7 +145,7 @@ impl<P, R> Driver<P, R> {
     /// Declares this replica's state right. Its opponents accept that once it is their leader.
     pub(crate) fn overrule_opponents(&mut self) {
         let health = &mut self.health;
-        health.overruled = Some(health.opponents.keys().copied().collect());
+        health.overruled = health.opponents.keys().copied().collect();
     }
 
     /// Returns the index of the latest digest that `node` and this replica have both taken, if they
@@ -189,8 +171,20 @@ impl<P, R> Driver<P, R> {
         self.health.verified.is_some()
     }
 
+    /// Continues from a digest that a quorum has shared before the restart. Reporting it spares the
+    /// group a new one.
+    pub(crate) fn resume_verified(&mut self, digest: Digest) {
+        let health = &mut self.health;
+        health.verified = Some(digest.index);
+        health.is_confirmed = true;
+        if health.latest.is_none() {
+            health.latest = Some(digest);
+            health.digests.record(self.raft.id(), digest);
+        }
+    }
+
     /// The latest digest of this replica.
-    pub fn latest_digest(&self) -> Option<Digest> {
+    pub(crate) fn latest_digest(&self) -> Option<Digest> {
         self.health.latest
     }
 
@@ -200,7 +194,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Records a digest of the local state. Replicas must take theirs at the same indexes.
-    pub fn record_digest(&mut self, digest: Digest) {
+    pub(crate) fn record_digest(&mut self, digest: Digest) {
         let health = &mut self.health;
         (health.latest, health.is_digest_requested) = (Some(digest), false);
         (health.answered_in, health.report_after) = (None, 0);
@@ -210,7 +204,7 @@ impl<P, R> Driver<P, R> {
 
     /// On a follower, sends the digest and disk state to the leader. On a leader that cannot serve
     /// writes, starts a leadership transfer.
-    pub fn check_health(
+    pub(crate) fn check_health(
         &mut self,
         now: Time,
         is_disk_low: bool,
@@ -256,7 +250,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Handles a peer's [`Event::SendHealth`].
-    pub fn receive_health(&mut self, from: NodeId, HealthMessage(body): HealthMessage) {
+    pub(crate) fn receive_health(&mut self, from: NodeId, HealthMessage(body): HealthMessage) {
         if !self.is_member(from) {
             return;
         }
@@ -283,11 +277,9 @@ impl<P, R> Driver<P, R> {
                         || own.is_none_or(|own| !own.contradicts(other))
                 });
                 self.compare_digests(digest.index, None);
-                let overruled = self.health.overruled.as_ref();
                 let reply = Body::Digests {
                     all,
-                    has_diverged: self.has_diverged()
-                        || overruled.is_some_and(|nodes| !nodes.contains(&from)),
+                    has_diverged: self.has_diverged() || !self.health.overruled.contains(&from),
                 };
                 self.events
                     .push_back(Event::SendHealth(from, HealthMessage(reply)));
@@ -352,7 +344,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Returns a server whose nearly full disk keeps the leader from accepting writes, if any.
-    pub fn full_server(&self) -> Option<NodeId> {
+    pub(crate) fn full_server(&self) -> Option<NodeId> {
         if self.health.is_disk_low {
             return Some(self.raft.id());
         }

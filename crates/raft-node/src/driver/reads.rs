@@ -73,13 +73,13 @@ impl<R> Reads<R> {
 impl<P, R> Driver<P, R> {
     /// Queues a linearizable read. It is later returned in [`Work::reads`](super::Work::reads) or
     /// [`Event::ReadFailed`].
-    pub fn read(&mut self, read: R, mode: ReadMode) {
+    pub(crate) fn read(&mut self, read: R, mode: ReadMode) {
         self.reads.queued[usize::from(mode == ReadMode::Lease)].push(read);
     }
 
     /// Queues a read of the local state, which is served once the applied index has reached
     /// `index`.
-    pub fn read_stale(&mut self, read: R, index: Index) {
+    pub(crate) fn read_stale(&mut self, read: R, index: Index) {
         self.reads
             .confirmed
             .entry((index, 0))
@@ -98,9 +98,8 @@ impl<P, R> Driver<P, R> {
         !self.reads.unconfirmed.is_empty() || !self.reads.confirmed.is_empty()
     }
 
-    /// Fails the expired reads, and requests a read index for the queued reads. If `may_ask_leader`
-    /// is `false`, a follower fails the queued reads immediately instead.
-    pub fn begin_reads(&mut self, now: Time, may_ask_leader: bool) {
+    /// Fails the expired reads, and requests a read index for the queued reads.
+    pub(crate) fn begin_reads(&mut self, now: Time) {
         while let Some((round, deadline)) = self.reads.next_deadline()
             && deadline <= now
         {
@@ -118,9 +117,7 @@ impl<P, R> Driver<P, R> {
             self.reads.unconfirmed.insert(round, reads);
             let request = match self.raft.read(now, round, mode) {
                 Ok(()) => continue,
-                Err(ReadError::NotLeader { .. }) if mode == ReadMode::Quorum && may_ask_leader => {
-                    self.follower_reads.request(&self.raft, round)
-                }
+                Err(ReadError::NotLeader { .. }) => self.follower_reads.request(&self.raft, round),
                 Err(error) => Err(error),
             };
             match request {
@@ -136,20 +133,12 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Handles a peer's [`Event::SendRead`].
-    pub fn receive_read(&mut self, now: Time, from: NodeId, message: ReadMessage) {
+    pub(crate) fn receive_read(&mut self, now: Time, from: NodeId, message: ReadMessage) {
         if let Some(routed) = self
             .follower_reads
             .receive(&mut self.raft, now, from, message)
         {
             self.handle_action(routed);
-        }
-    }
-
-    pub(super) fn fail_all_rounds(&mut self) {
-        let confirmed = self.reads.confirmed.keys().map(|(_, round)| round);
-        let rounds = self.reads.unconfirmed.keys().chain(confirmed).copied();
-        for round in rounds.filter(|round| *round != 0).collect::<Vec<_>>() {
-            self.fail_round(round);
         }
     }
 

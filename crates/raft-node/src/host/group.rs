@@ -3,6 +3,7 @@
 mod apply;
 mod archive;
 mod clock;
+mod digests;
 mod founding;
 mod handover;
 mod health;
@@ -11,6 +12,7 @@ mod proposals;
 mod queries;
 mod quiescence;
 mod removal;
+mod replies;
 mod requests;
 mod snapshots;
 mod status;
@@ -40,12 +42,14 @@ use crate::{Error, GroupId, Leadership, NodeError, NodeId};
 use apply::Applier;
 pub(super) use archive::Segment;
 use clock::Clock;
+use digests::Digests;
 use founding::Founding;
 use health::Reports;
 pub(super) use health::{SAVE_TIMEOUTS, STUCK_TIMEOUTS};
 pub(super) use proposals::EntryBuilder;
 use queries::Queries;
 use quiescence::Quiescence;
+use replies::Replies;
 use requests::Requests;
 pub(super) use requests::{Origin, RequestPool};
 use snapshots::Snapshots;
@@ -57,6 +61,12 @@ const DIVERGED: &str = "this replica's state differs from the others': remove th
 
 const CONFLICT: &str = "a member has another group with this ID: create a group with the same \
     members everywhere, grow it with `add_member`, and restore a backup under a new ID";
+
+/// The memory that an entry takes besides its size: its places in Raft's log and in the shared
+/// log, and its allocation.
+const ENTRY_OVERHEAD_BYTES: u64 = 120;
+/// By how much the rates of the nodes' clocks may differ, if leases are in use.
+const LEASE_DRIFT_PERCENT: u64 = 5;
 
 /// The driver of a group. Proposals and reads are identified by their request keys, and a read also
 /// carries its query.
@@ -73,7 +83,9 @@ pub(super) struct Group {
     requests: Requests,
     quiescence: Quiescence,
     applier: Applier,
+    digests: Digests,
     queries: Queries,
+    replies: Replies,
     snapshots: Snapshots,
     /// Present only while snapshots or compacted entries are being sent or received.
     transfers: Option<Box<Transfers>>,
@@ -88,6 +100,8 @@ pub(super) struct Group {
     unstored: usize,
     /// The size of the entries since the snapshot.
     log_bytes: u64,
+    /// What the group adds to `Shared::charged_log_bytes`.
+    charged_log_bytes: u64,
     /// Whether Raft has discarded its in-memory log because the replica's state is lost. The log
     /// stays on disk until a leader sends a snapshot.
     is_repairing: bool,
@@ -120,7 +134,9 @@ impl Group {
                 (shared.new_replica)(store, &meta, activity.clone()),
                 activity,
             ),
+            digests: Digests::default(),
             queries: Queries::default(),
+            replies: Replies::default(),
             snapshots: Snapshots::new(files, &boot.snapshot),
             transfers: None,
             reports: Reports::default(),
@@ -130,6 +146,7 @@ impl Group {
             metrics: Box::new(GroupMetrics::new(shared.config.id, id)),
             unstored: 0,
             log_bytes: 0,
+            charged_log_bytes: 0,
             is_repairing: false,
             conflict: None,
             leadership: Leadership::default(),
@@ -170,6 +187,7 @@ impl Group {
             self.check_health(shared);
             digest_at = self.propose_maintenance(shared);
             tick_at = self.propose_tick(shared);
+            self.release_own_replies(shared);
         }
         if shared.handover_ends_at.is_some() && self.hand_over(shared) {
             shared.handovers.insert(self.id);
@@ -206,7 +224,7 @@ impl Group {
         loop {
             self.dispatch(shared);
             self.propose_wanted_digest(shared);
-            self.driver.begin_reads(shared.now, true);
+            self.driver.begin_reads(shared.now);
             self.handle_events(shared);
             if !self.requests.has_queued() {
                 break;
@@ -296,6 +314,7 @@ impl Group {
         // The peer may have other types, or not validate commands at all. A command of a later
         // release is refused with a better message when it is attempted.
         if let Operation::Propose(proposal) = &operation
+            && !proposal.is_release()
             && shared.release.covers(proposal.required)
             && let Err(error) = (shared.validate)(&proposal.bytes)
         {
@@ -381,6 +400,7 @@ impl Group {
             shared.have_members_changed |= write.discard_log;
             self.measure_log(shared);
         }
+        self.charge_log(shared);
         self.unstored += 1;
         shared.log.push(Change::Write(self.id, write));
     }
@@ -423,6 +443,26 @@ impl Group {
             .sum::<u64>();
         shared.log_bytes = shared.log_bytes - self.log_bytes + bytes;
         self.log_bytes = bytes;
+        self.charge_log(shared);
+    }
+
+    /// Updates the group's share of `Config::log_bytes`. A state in memory is written whole for
+    /// each compaction, so its log may grow to the same size for free. The cost of a command would
+    /// otherwise rise with the state.
+    fn charge_log(&mut self, shared: &mut Shared) {
+        let entries = match self.log_bytes {
+            0 => 0,
+            _ => self.driver.raft().log().last().index - self.snapshot_index(),
+        };
+        let memory = self.log_bytes + entries * ENTRY_OVERHEAD_BYTES;
+        let charged = memory.saturating_sub(self.rewritten_bytes());
+        shared.charged_log_bytes = shared.charged_log_bytes - self.charged_log_bytes + charged;
+        self.charged_log_bytes = charged;
+    }
+
+    /// Whether the volume of the log or of the engine has less than the reserve free.
+    fn is_disk_low(&self, shared: &Shared) -> bool {
+        shared.is_disk_low() || self.applier.is_volume_low
     }
 
     /// Returns the hard state for a replica that discards its log. `floor` records the end of that
@@ -447,6 +487,7 @@ impl Group {
                 }
             }
             GroupJob::Answered(key, result) => self.finish_query(shared, key, result),
+            GroupJob::Hashed(result) => self.finish_digest_job(shared, result),
             GroupJob::Saved(saved, segment) => self.finish_snapshot(shared, saved, segment),
             GroupJob::Transferred(results) => self.finish_transfer_job(shared, results),
             GroupJob::Cleaned => self.snapshots.is_cleaning = false,
@@ -514,11 +555,10 @@ fn new_driver(
         in_flight_bytes: 8 << 20,
         // Raft's snapshots hold only manifests. The state itself is transferred as files.
         snapshot_bytes: 1 << 10,
+        lease_drift_percent: shared.config.lease_reads.then_some(LEASE_DRIFT_PERCENT),
         ..Options::new(shared.config.id, shared.random())
     };
     let mut driver = Driver::new(options, boot, shared.now)?;
     driver.set_diverged(meta.has_diverged);
-    driver.leave_ties_to_operator();
-    driver.yield_to_other_quorum();
     Ok(driver)
 }

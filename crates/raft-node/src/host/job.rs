@@ -6,7 +6,8 @@ use raft_log::Index;
 use raft_log::wal::WalError;
 
 use super::group::{Segment, TransferResults};
-use super::{Output, Shared};
+use super::{Output, Response, Shared};
+use crate::driver::Digest;
 use crate::replica::{Execute, Results, Saved};
 use crate::shared_log::SharedLog;
 use crate::{Error, GroupId};
@@ -29,6 +30,8 @@ pub enum JobKind {
     /// Writes and tests a snapshot. There are at most
     /// [`background_workers`](crate::Config::background_workers) at a time.
     Snapshot,
+    /// Hashes a frozen view of a state. There is at most one for each group.
+    Digest,
     /// Reads, writes or removes the files that are sent between nodes.
     Transfer,
 }
@@ -49,7 +52,9 @@ pub(super) enum GroupJob {
     /// A batch was applied. Holds the replica, the batch's last index, and the results.
     Executed(Box<dyn Execute>, Index, Results),
     /// A concurrent query has returned. Holds its request key.
-    Answered(u64, Result<Vec<u8>, Error>),
+    Answered(u64, Result<Response, Error>),
+    /// A digest was computed, and possibly the size of the state.
+    Hashed(io::Result<(Digest, Option<u64>)>),
     Saved(Saved, Option<Segment>),
     Transferred(TransferResults),
     Cleaned,

@@ -103,7 +103,7 @@ impl Host {
             );
         }
         let is_first = self.shared.peers.phase != Phase::Member;
-        if is_first && matches!(self.shared.start, Some(Start::Join | Start::Reopen)) {
+        if is_first && self.shared.start != Start::Bootstrap {
             return Err(
                 "this node belongs to no cluster yet: call `add_member` on a member, or bootstrap \
                  a new cluster"
@@ -121,13 +121,12 @@ impl Host {
             if last.term >= CLOCK_TERMS_FROM && now < last.term {
                 return Err("this node's clock is behind the backup: set it".to_owned());
             }
-            (boot.applied, boot.hard_state.term) = (last.index, last.term.max(now));
+            boot.hard_state.term = last.term.max(now);
         }
-        if self.shared.start == Some(Start::Bootstrap) {
+        if self.shared.start == Start::Bootstrap {
             self.shared.cluster_id_or_new(IdSource::Bootstrap);
         }
         if is_first && backup.is_some() {
-            self.shared.cluster_id_or_new(IdSource::Restore);
             self.shared.peers.phase = Phase::Restored;
         }
         self.add_replica(id, origin, &boot).campaign_soon();

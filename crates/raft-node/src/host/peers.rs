@@ -19,7 +19,7 @@ use twox_hash::XxHash3_64;
 use super::Output;
 use super::message::{Message, PROTOCOL};
 use crate::config::ADDRESS_MAX;
-use crate::identity::{ClusterId, Start};
+use crate::identity::ClusterId;
 use crate::release::Release;
 use crate::shared_log::{NodeMeta, PeerMeta};
 use crate::{Config, GroupId, NodeError, NodeId, codec, frame};
@@ -58,6 +58,8 @@ struct Peer {
     rotate_at: Time,
     /// The peer's release, or `None` until its first heartbeat.
     release: Option<Release>,
+    /// As `Standing::lease_timeout`.
+    lease_timeout: Time,
     /// The peer's wall-clock time minus this node's uptime, in microseconds. Adding the current
     /// uptime estimates the peer's clock.
     clock: u64,
@@ -94,12 +96,10 @@ pub(super) struct Peers {
     hello: Hello,
     incarnation: u64,
     pub(super) phase: Phase,
-    /// Whether the program has said how the node starts. Other programs may rely on separately
-    /// founded nodes becoming one cluster.
-    is_strict: bool,
     /// Whether a group of this node can reach a quorum.
     pub(super) has_quorum: bool,
     timeout: Time,
+    grants_leases: bool,
     /// The durable value of `Contents::progress`.
     pub(super) progress: u64,
     peers: BTreeMap<NodeId, Peer>,
@@ -122,7 +122,6 @@ impl Peers {
         release: Release,
         random: u64,
         phase: Phase,
-        start: Option<Start>,
     ) -> Self {
         let peers = mem::take(&mut node.peers).into_iter().map(|(id, meta)| {
             (
@@ -148,9 +147,9 @@ impl Peers {
             node,
             incarnation: new_incarnation(random),
             phase,
-            is_strict: start.is_some(),
             has_quorum: false,
             timeout: crate::config::capped_micros(config.election_timeout),
+            grants_leases: config.lease_reads,
             progress,
             peers: peers.collect(),
             has_changed: false,
@@ -218,6 +217,13 @@ impl Peers {
     /// a different release.
     pub(super) fn release(&self, id: NodeId) -> Option<Release> {
         self.peers.get(&id).filter(|peer| peer.is_up)?.release
+    }
+
+    /// Whether a peer withholds its vote for as long as this node's leases last. One that has never
+    /// been heard has acknowledged no heartbeat, so no lease relies on it.
+    pub(super) fn respects_leases(&self, id: NodeId) -> bool {
+        let heard = self.peers.get(&id).filter(|peer| peer.release.is_some());
+        heard.is_none_or(|peer| peer.lease_timeout >= self.timeout)
     }
 
     /// Whether a long message to the peer is under way.

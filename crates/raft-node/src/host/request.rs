@@ -36,9 +36,22 @@ pub(crate) enum Operation {
     Delete,
     /// Returns the leader's `Status`, or else that of the replica that was asked.
     Status,
-    // The following operations never leave the node.
+    // Nodes of 0.1.3 know only the operations above, and are sent no others.
     /// Like `ReadIndex`, but the application does not read its engine afterwards.
     Barrier,
+    QueryLeased(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// Waits until the replica has applied an entry after this index, or the time has passed.
+    AwaitChange {
+        after: Index,
+        micros: u64,
+    },
+    /// Returns the `Status` of the replica that was asked.
+    LocalStatus,
+    /// Like `Snapshot`. The client's connection then keeps the file.
+    Backup,
+    /// Returns a part of the backup that the client's connection keeps.
+    BackupPart(u64),
+    // The following operations never leave the node.
     /// Waits until the replica has loaded its state, or has failed to.
     AwaitLoad,
     TrustLocalState,
@@ -73,14 +86,42 @@ impl Operation {
         Ok(Self::Propose(Proposal::new::<M>(command, bytes)))
     }
 
-    pub(crate) fn query<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
+    pub(crate) fn query<M: StateMachine>(
+        kind: fn(Vec<u8>) -> Self,
+        query: &M::Query,
+    ) -> Result<Self, Error> {
         codec::with_cached(|it| codec::encode(it, query))
-            .map(Self::Query)
+            .map(kind)
             .map_err(Error::Refused)
     }
 }
 
 impl Operation {
+    /// Gives a command the ID that its caller has chosen.
+    pub(crate) fn named(mut self, name: &[u8]) -> Self {
+        if let Self::Propose(proposal) = &mut self {
+            proposal.id = Some(CommandId::named(name));
+        }
+        self
+    }
+
+    /// Returns the command that only releases replies.
+    pub(crate) fn release(id: CommandId) -> Self {
+        Self::Propose(Proposal {
+            id: Some(id),
+            required: Release::default(),
+            frees_space: true,
+            bytes: codec::EncodedCommand::default(),
+        })
+    }
+
+    pub(crate) fn is_query(&self) -> bool {
+        matches!(
+            self,
+            Self::Query(_) | Self::QueryLeased(_) | Self::QueryStale(_)
+        )
+    }
+
     pub(crate) fn is_write(&self) -> bool {
         matches!(self, Self::Propose(_) | Self::Change(_) | Self::Delete)
     }
@@ -97,6 +138,11 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
+    /// Whether it has no command, and only releases replies.
+    pub(crate) fn is_release(&self) -> bool {
+        self.id.is_some_and(CommandId::is_release) && self.bytes.is_empty()
+    }
+
     /// Creates the proposal for `command`, whose encoding is `bytes`.
     pub(crate) fn new<M: StateMachine>(command: &M::Command, bytes: Vec<u8>) -> Self {
         // Read the command's variant index, which postcard encodes at the start of an enum. If the
@@ -134,6 +180,25 @@ impl Request {
     pub fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {
         let bytes = codec::encode(&mut MessageCodec::default(), command).map_err(Error::Refused)?;
         Ok(Self(Operation::Propose(Proposal::new::<M>(command, bytes))))
+    }
+
+    /// Applies a command unless one with this `id` has been applied.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub fn propose_once<M: StateMachine>(id: &[u8], command: &M::Command) -> Result<Self, Error> {
+        Ok(Self(Self::propose::<M>(command)?.0.named(id)))
+    }
+
+    /// A query that relies on the leader's lease.
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose).
+    pub fn query_leased<M: StateMachine>(query: &M::Query) -> Result<Self, Error> {
+        let bytes = codec::encode(&mut MessageCodec::default(), query).map_err(Error::Refused)?;
+        Ok(Self(Operation::QueryLeased(bytes)))
     }
 
     /// A linearizable query.

@@ -1,23 +1,25 @@
 //! Feeds a [`Host`] with time and inputs, and executes its outputs.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
+use std::{io, thread};
 
 use tokio::runtime::{self, Runtime};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 use super::batching::Batcher;
+use super::clock::Clock;
 use super::command_queue::CommandQueue;
 use super::relay::Relay;
+use super::runners::Runners;
 use super::workers::Workers;
 use super::{Inbox, Transport};
 use crate::disk::Disk;
 use crate::host::request::Operation;
-use crate::host::{Host, JobKind, Output, Request, Response};
+use crate::host::{Host, Job, JobKind, Output, Request, Response};
 use crate::{Config, Error, GroupId, Leadership, NodeError};
 
 /// The run time after which a job counts as slow, so that other jobs no longer queue behind it.
@@ -55,7 +57,7 @@ pub(super) struct Handle {
     inputs: mpsc::UnboundedSender<Input>,
     commands: Arc<CommandQueue>,
     failure: Arc<OnceLock<String>>,
-    /// The runtime that has started the node, unless the node runs on it.
+    /// The runtime that has started the node.
     home: Option<runtime::Handle>,
     /// Limits the threads that copy backups.
     backups: Arc<Semaphore>,
@@ -69,25 +71,30 @@ impl Handle {
             inputs,
             commands: Arc::default(),
             failure: Arc::default(),
-            home: runtime::Handle::try_current()
-                .ok()
-                .filter(|_| !config.shares_runtime),
+            home: runtime::Handle::try_current().ok(),
             backups: Arc::new(Semaphore::new(threads)),
         };
         (handle, receiver)
     }
 
-    /// Copies a backup on a blocking thread.
+    /// Copies a backup on a thread of its own.
     pub(super) async fn run_in_background<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let permit = self.backups.clone().acquire_owned().await;
-        let result = tokio::task::spawn_blocking(move || {
+        let (sender, result) = oneshot::channel();
+        let thread = thread::Builder::new().name("raft-backup".to_owned());
+        let started = thread.spawn(move || {
             let _permit = permit;
-            work()
+            let _caller_has_gone = sender.send(work());
         });
-        let result = result.await.unwrap_or_else(|panic| Err(panic.into()));
+        let result = match started {
+            Ok(_) => result
+                .await
+                .unwrap_or_else(|panic| Err(io::Error::other(panic))),
+            Err(error) => Err(error),
+        };
         result.map_err(|error| Error::Failed(error.to_string()))
     }
 
@@ -140,34 +147,11 @@ impl Handle {
     }
 }
 
-pub(super) enum Executor {
-    Own(Runtime),
-    Shared(runtime::Handle),
-}
-
-impl Executor {
-    pub(super) fn new(shared: Option<runtime::Handle>) -> io::Result<Self> {
-        match shared {
-            Some(handle) => Ok(Self::Shared(handle)),
-            None => runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .map(Self::Own),
-        }
-    }
-
-    pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
-        match self {
-            Self::Own(runtime) => runtime.block_on(future),
-            Self::Shared(handle) => handle.block_on(future),
-        }
-    }
-}
-
 pub(super) struct EventLoop {
     /// A thread pool for each kind of job. This field comes first, so that dropping the event loop
     /// waits for running jobs before it drops anything else.
-    workers: [Workers; 4],
+    workers: [Workers; 5],
+    runners: Runners,
     pub(super) config: Config,
     pub(super) host: Host,
     pub(super) disk: Arc<dyn Disk>,
@@ -189,18 +173,21 @@ impl EventLoop {
         disk: Arc<dyn Disk>,
         mut transport: Box<dyn Transport>,
         inbox: Inbox,
+        runtime: &Arc<Runtime>,
     ) -> Result<Self, NodeError> {
         let handle = inbox.handle.clone();
-        transport.start(inbox)?;
+        runtime.block_on(async { transport.start(inbox) })?;
         let workers = [
             Workers::new("raft-log", 1, 0, &handle)?,
             Workers::new("raft-apply", config.workers, config.extra_workers, &handle)?,
             Workers::new("raft-snapshot", config.background_workers, 0, &handle)?,
+            Workers::new("raft-digest", config.background_workers, 0, &handle)?,
             Workers::new("raft-transfer", config.background_workers, 0, &handle)?,
         ];
         let (responders, free_tokens, watchers) = Default::default();
         Ok(Self {
             workers,
+            runners: Runners::start(runtime, &handle, config.election_timeout)?,
             commands: Batcher::new(config.commit_delay, Instant::now()),
             config,
             host,
@@ -216,7 +203,7 @@ impl EventLoop {
 
     pub(super) fn run(
         mut self,
-        runtime: Executor,
+        runtime: Arc<Runtime>,
         mut inputs: mpsc::UnboundedReceiver<Input>,
     ) -> Result<(), NodeError> {
         // Run the loop as a spawned task, so that it is scheduled after the socket readers that
@@ -229,6 +216,7 @@ impl EventLoop {
                 self.handle.failure.get_or_init(|| error.to_string());
                 if self.host.has_abandoned_jobs {
                     self.workers.iter_mut().for_each(Workers::detach);
+                    self.runners.detach();
                 }
             }
             self.watchers
@@ -245,20 +233,26 @@ impl EventLoop {
             // another runtime, which cannot be dropped in an async context.
             (result, self)
         };
-        let ended = runtime.block_on(async { tokio::spawn(task).await });
-        if let Executor::Own(runtime) = runtime {
-            // Shut the runtime down without waiting for pending DNS lookups.
+        let task = runtime.spawn(task);
+        let (result, mut stopped) = futures_executor::block_on(task).map_err(io::Error::from)?;
+        stopped.runners.stop();
+        if let Some(runtime) = Arc::into_inner(runtime) {
+            // Do not wait for pending DNS lookups.
             runtime.shutdown_background();
         }
-        ended.map_err(io::Error::from)?.0
+        result
     }
 
     async fn serve(
         &mut self,
         receiver: &mut mpsc::UnboundedReceiver<Input>,
     ) -> Result<(), NodeError> {
-        let (started, mut inputs, mut outputs) = (Instant::now(), Vec::new(), Vec::new());
-        let (mut timer, mut commands) = (pin!(sleep_until(started)), Vec::new());
+        let mut clock = Clock::new();
+        let mut timer = pin!(sleep_until(Instant::now()));
+        let mut inputs = Vec::new();
+        let mut commands = Vec::new();
+        let mut outputs = Vec::new();
+        let mut jobs = Vec::new();
         while !self.host.is_stopped() {
             tokio::select! {
                 biased;
@@ -271,8 +265,11 @@ impl EventLoop {
                 inputs.extend((0..receiver.len()).map_while(|_| receiver.try_recv().ok()));
             }
             // No command may get a time before its arrival.
-            let now = Instant::now();
-            self.host.set_time(now - started, SystemTime::now());
+            let (now, uptime) = clock.now();
+            self.host.set_time(uptime, SystemTime::now());
+            if let Some(done) = self.runners.take_done(now.into_std()) {
+                self.host.finish(done?);
+            }
             let done = self.workers.iter_mut().flat_map(Workers::take_done);
             self.host.finish_all(done);
             for (group, request, responder) in commands.drain(..) {
@@ -282,6 +279,9 @@ impl EventLoop {
                 match input {
                     Input::Packet(packet) => self.host.receive(&packet),
                     Input::Request(group, request, responder) => {
+                        if request.0.is_query() {
+                            self.runners.record_read(now.into_std());
+                        }
                         let is_remote = matches!(responder, Responder::Remote(_));
                         let token = self.register_responder(responder);
                         self.host.submit_from(token, group, request, is_remote);
@@ -296,11 +296,13 @@ impl EventLoop {
             }
             self.handle.commands.expect(self.commands.room());
             self.host.poll(&mut outputs)?;
-            outputs
-                .drain(..)
-                .for_each(|output| self.execute(now, output));
+            for output in outputs.drain(..) {
+                self.execute(now, output, &mut jobs);
+            }
+            self.runners.take_one(now.into_std(), &mut jobs);
+            jobs.drain(..).for_each(|job| self.queue_for_worker(job));
 
-            let mut deadline = started + self.host.next_deadline();
+            let mut deadline = clock.instant_of(self.host.next_deadline());
             deadline = deadline.min(self.commands.deadline().unwrap_or(deadline));
             if let Some(relay) = &mut self.relay {
                 relay.flush(now);
@@ -330,18 +332,21 @@ impl EventLoop {
         self.responders[token] = Some((responder, Some(batch)));
     }
 
-    fn execute(&mut self, now: Instant, output: Output) {
+    fn queue_for_worker(&mut self, job: Job) {
+        let [log, state_machines, snapshots, digests, transfers] = &mut self.workers;
+        match job.kind() {
+            JobKind::Log => log.push(job),
+            JobKind::StateMachine => state_machines.push(job),
+            JobKind::Snapshot => snapshots.push(job),
+            JobKind::Digest => digests.push(job),
+            JobKind::Transfer => transfers.push(job),
+        }
+    }
+
+    fn execute(&mut self, now: Instant, output: Output, jobs: &mut Vec<Job>) {
         match output {
             Output::Send { address, packet } => self.transport.send(&address, packet),
-            Output::Run(job) => {
-                let [log, state_machines, snapshots, transfers] = &mut self.workers;
-                match job.kind() {
-                    JobKind::Log => log.push(job),
-                    JobKind::StateMachine => state_machines.push(job),
-                    JobKind::Snapshot => snapshots.push(job),
-                    JobKind::Transfer => transfers.push(job),
-                }
-            }
+            Output::Run(job) => jobs.push(job),
             Output::Response(token, result) => {
                 let token = usize::try_from(token).expect("tokens are indexes");
                 self.free_tokens.push(token);

@@ -6,10 +6,12 @@ use std::marker::PhantomData;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::event_loop::{Handle, Input};
+use super::wait_for;
 use crate::host::request::{Operation, Visit};
 use crate::host::{Request, Response};
 use crate::{Error, GroupId, Leadership, NodeId, StateMachine, Status};
@@ -54,12 +56,48 @@ impl<M: StateMachine> Group<M> {
             .value()
     }
 
+    /// Applies a command unless the group has applied one with this `id`, from any process. So you
+    /// can repeat the call after any error, or after a crash of your own. A repetition gets the
+    /// first reply while that is kept, and [`Error::AlreadyApplied`] later.
+    ///
+    /// A group remembers its latest million IDs. It refuses new ones rather than forget one within
+    /// ten minutes.
+    pub async fn propose_once(
+        &self,
+        id: impl AsRef<[u8]>,
+        command: &M::Command,
+    ) -> Result<M::Reply, Error> {
+        let operation = Operation::propose::<M>(command)?.named(id.as_ref());
+        self.submit(Request(operation)).await?.value()
+    }
+
     /// A linearizable query: it sees all commands that were acknowledged before the call. A
     /// follower answers from its own state, unless it lags.
     pub async fn query(&self, query: &M::Query) -> Result<M::Answer, Error> {
-        self.submit(Request(Operation::query::<M>(query)?))
+        self.submit(Request(Operation::query::<M>(Operation::Query, query)?))
             .await?
             .value()
+    }
+
+    /// Like [`query`](Self::query), but the leader answers without asking a quorum while it has a
+    /// lease. This needs [`lease_reads`](crate::Config::lease_reads) on all voters, and is an
+    /// ordinary query otherwise. It may be stale if the rates of the nodes' clocks differ by more
+    /// than 5 %, as when a virtual machine is paused with its clock.
+    pub async fn query_leased(&self, query: &M::Query) -> Result<M::Answer, Error> {
+        let operation = Operation::query::<M>(Operation::QueryLeased, query)?;
+        self.submit(Request(operation)).await?.value()
+    }
+
+    /// Repeats a [`query`](Self::query) after each applied batch or tick, until `is_wanted` accepts
+    /// the answer. Returns `None` after `timeout`. A state that lasts only briefly may be missed.
+    pub async fn wait_for(
+        &self,
+        query: &M::Query,
+        timeout: Duration,
+        is_wanted: impl FnMut(&M::Answer) -> bool,
+    ) -> Result<Option<M::Answer>, Error> {
+        let query = Operation::query::<M>(Operation::Query, query)?;
+        wait_for::<M, _>(query, timeout, is_wanted, |it| self.submit(Request(it))).await
     }
 
     /// Queries the local state without contacting a quorum. The answer can be arbitrarily stale,
@@ -99,30 +137,6 @@ impl<M: StateMachine> Group<M> {
             .await?;
         let value = values.try_iter().last();
         Ok(value.expect("a visit succeeds only after its function has returned"))
-    }
-
-    /// A linearizable read through a handle of your own: awaits `read` after a
-    /// [`read_index`](Self::read_index), and fails with [`Error::Unavailable`] if the state was
-    /// replaced meanwhile. `read` must see one batch, for example by using a read transaction.
-    ///
-    /// Prefer [`read_engine`](Self::read_engine) if the engine can be opened only once at a time.
-    pub async fn read_locally<T>(&self, read: impl Future<Output = T>) -> Result<T, Error> {
-        let id = self.id;
-        let loads = || self.handle.call(move |it| it.host.loads(id));
-        // The barrier itself may wait for the replica to load, and is then repeated.
-        for _ in 0..3 {
-            let before = loads().await?;
-            self.read_index().await?;
-            if before.is_some() && loads().await? == before {
-                let value = read.await;
-                if loads().await? == before {
-                    return Ok(value);
-                }
-                break;
-            }
-        }
-        let cause = "the replica's state was replaced during the read: try again";
-        Err(Error::Unavailable(cause.to_owned()))
     }
 
     /// Adds the running node `node` as a voter, or promotes it if it is a learner. The node does

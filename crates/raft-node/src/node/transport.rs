@@ -16,12 +16,11 @@ use crate::{Error, GroupId, VALUE_MAX};
 /// The transport must authenticate its peers.
 pub trait Transport: Send + 'static {
     /// Starts passing received packets to `inbox`. Tasks that `start` or `send` spawn run on the
-    /// node's runtime. If that runtime is [shared](crate::Config::shares_runtime), the transport
-    /// must end its tasks when it is dropped.
+    /// node's runtime.
     ///
     /// # Errors
     ///
-    /// An error becomes that of [`Node::start`](crate::Node::start).
+    /// An error becomes that of the call that starts the node.
     fn start(&mut self, inbox: Inbox) -> io::Result<()>;
 
     /// Queues a packet for the node with this [address](crate::Config::address), or drops it.
@@ -60,6 +59,7 @@ impl Inbox {
     /// every replica.
     fn validate(&self, operation: Operation) -> Result<Operation, Error> {
         match operation {
+            Operation::Propose(ref proposal) if proposal.is_release() => Ok(operation),
             Operation::Propose(Proposal {
                 id: id @ Some(_),
                 required,
@@ -72,8 +72,21 @@ impl Inbox {
                 own.required.version = own.required.version.max(required.version);
                 Ok(Operation::Propose(Proposal { id, ..own }))
             }
-            Operation::Query(ref query) if query.len() <= VALUE_MAX => Ok(operation),
-            Operation::CommitIndex | Operation::Status | Operation::Change(_) => Ok(operation),
+            Operation::Query(ref query)
+            | Operation::QueryLeased(ref query)
+            | Operation::QueryStale(ref query)
+                if query.len() <= VALUE_MAX =>
+            {
+                Ok(operation)
+            }
+            Operation::AwaitChange { .. }
+            | Operation::Barrier
+            | Operation::Change(_)
+            | Operation::CommitIndex
+            | Operation::LocalStatus
+            | Operation::Snapshot
+            | Operation::Status
+            | Operation::Transfer(_) => Ok(operation),
             _ => Err(Error::Refused("not a request of a client".to_owned())),
         }
     }

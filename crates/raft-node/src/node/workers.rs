@@ -18,7 +18,7 @@ use crate::host::{Done, Job};
 use crate::replica::catch_panic;
 
 /// The stack size of worker threads, which matches that of a main thread.
-const STACK_BYTES: usize = 8 << 20;
+pub(super) const STACK_BYTES: usize = 8 << 20;
 /// How long all threads must be occupied by the same jobs before extra ones are started.
 const BLOCKED_TIME: Duration = Duration::from_millis(50);
 /// How long an extra thread waits for a job before it ends.

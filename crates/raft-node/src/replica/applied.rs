@@ -10,8 +10,9 @@ use raft_log::{Entry, Index, Payload, Position, Term};
 use schema_codec::MessageCodec;
 use serde::{Deserialize, Serialize};
 
+use super::named::{self, NamedCommands};
 use super::sessions::Sessions;
-use super::{Commands, EntryKind, Failure, Keys, Results, catch_panic};
+use super::{CommandId, Commands, EntryKind, Failure, Keys, Results, catch_panic};
 use crate::activity::Activity;
 use crate::codec::EncodedResult;
 use crate::error::Rejection;
@@ -26,6 +27,8 @@ pub(crate) const CLOCK_TERMS_FROM: Term = 1 << 36;
 /// In a restored group, `Context::index` is at least the term times this factor. A later restore
 /// thus issues higher fencing tokens, as long as a group applies fewer commands per millisecond.
 const COMMANDS_PER_TERM: u64 = 1 << 12;
+/// Precedes the cause of a rejection among the stored replies. No encoded reply starts like this.
+const REJECTION: &[u8] = b"RAFTREJ\x01";
 
 /// The replicated state that belongs to neither the application nor the client sessions.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -43,9 +46,6 @@ pub(crate) struct Replicated {
     #[serde(skip)]
     pub(crate) elapsed_micros: u64,
 }
-
-/// The reply to a command, or the cause for which the state machine has rejected it.
-pub(super) type Outcome<M> = Result<<M as StateMachine>::Reply, String>;
 
 impl Replicated {
     fn next_context(&mut self) -> Context {
@@ -68,6 +68,10 @@ impl Replicated {
         }
     }
 
+    fn outdated(&self, cause: &str) -> Failure {
+        Failure::Outdated(format!("entry {}: {cause}", self.applied.index))
+    }
+
     fn advance_time(&mut self, unix_millis: u64, elapsed_micros: u64) {
         self.unix_millis = self.unix_millis.max(unix_millis);
         self.elapsed_micros = self.elapsed_micros.max(elapsed_micros);
@@ -78,8 +82,9 @@ impl Replicated {
 pub(super) struct Applied<M: StateMachine> {
     pub(super) replica_id: u64,
     pub(super) state: Replicated,
-    pub(super) sessions: Sessions<Outcome<M>>,
-    pub(super) replies: MessageCodec<M::Reply>,
+    pub(super) sessions: Sessions,
+    pub(super) named: NamedCommands,
+    replies: MessageCodec<M::Reply>,
     /// The latest digest, or `None` if a command has been applied since it was taken.
     pub(super) digest: Option<u64>,
     /// The hash of each bucket of sessions that the engine has stored.
@@ -96,6 +101,7 @@ impl<M: StateMachine> Applied<M> {
             replica_id,
             state: Replicated::default(),
             sessions: Sessions::default(),
+            named: NamedCommands::default(),
             replies: MessageCodec::default(),
             digest: None,
             buckets: BTreeMap::new(),
@@ -112,14 +118,13 @@ impl<M: StateMachine> Applied<M> {
         waiting: &[u64],
         results: &mut Results,
     ) -> Result<(), Failure> {
-        let (state, index) = (&mut self.state, entry.at.index);
+        let state = &mut self.state;
         state.applied = entry.at;
         let Payload::Command(bytes) = &entry.payload else {
             return Ok(());
         };
-        let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
         let (kind, rest) =
-            postcard::take_from_bytes(bytes).map_err(|_| outdated("unknown kind".to_owned()))?;
+            postcard::take_from_bytes(bytes).map_err(|_| state.outdated("unknown kind"))?;
         match kind {
             EntryKind::Commands { unix_millis } => {
                 state.advance_time(unix_millis, 0);
@@ -135,10 +140,7 @@ impl<M: StateMachine> Applied<M> {
             EntryKind::Tick { elapsed_micros } => state.advance_time(0, elapsed_micros),
             EntryKind::Identity(identity) => state.identity = Some(identity),
             EntryKind::Release(release) if release.version > M::VERSION => {
-                return Err(outdated(format!(
-                    "the group has version {}",
-                    release.version
-                )));
+                return Err(state.outdated(&format!("the group has version {}", release.version)));
             }
             EntryKind::Release(release) => {
                 state.agreed = Some(release.union(state.agreed.unwrap_or_default()));
@@ -159,42 +161,76 @@ impl<M: StateMachine> Applied<M> {
         waiting: &[u64],
         results: &mut Results,
     ) -> Result<(), Failure> {
-        let (state, mut commands, mut waiting) =
-            (&mut self.state, Commands::default(), waiting.iter());
-        let index = state.applied.index;
-        let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
-        state.last_command = index;
+        let mut commands = Commands::default();
+        let mut waiting = waiting.iter();
+        self.state.last_command = self.state.applied.index;
         self.digest = None;
         results.responses.reserve(waiting.len());
         while !entry.is_empty() {
             self.activity.step();
-            let (id, bytes) = commands
-                .read(&mut entry)
-                .ok_or_else(|| outdated("unknown format".to_owned()))?;
-            let reply = self
-                .sessions
-                .apply_once(id, (index, state.unix_millis), || {
-                    let command = codec::decode(bytes).map_err(outdated)?;
-                    results.has_freed_space |= M::frees_space(&command);
-                    let context = state.next_context();
-                    match catch_panic(|| apply(command, &context)).map_err(io::Error::downcast) {
-                        Ok(reply) => Ok(Ok(reply)),
-                        Err(Ok(Rejection(cause))) => Ok(Err(cause)),
-                        Err(Err(error)) => Err(Failure::Apply(context.index, error)),
-                    }
-                })?;
+            let Some((id, bytes)) = commands.read(&mut entry) else {
+                return Err(self.state.outdated("unknown format"));
+            };
+            let reply = self.apply_command(apply, id, bytes, &mut results.has_freed_space)?;
             if let Some(key) = waiting.next() {
-                let response = match reply {
-                    Some(Ok(reply)) => codec::encode(&mut self.replies, reply).map_err(|cause| {
-                        Error::Failed(format!("the command was applied, but {cause}"))
-                    }),
-                    Some(Err(cause)) => Err(Error::Failed(cause.clone())),
-                    None => Err(Error::Unknown("the session has expired".to_owned())),
+                let response = match id.is_release() {
+                    true => Ok(EncodedResult::default()),
+                    false => reply.and_then(to_response),
                 };
-                results.responses.push((*key, response.map(Into::into)));
+                results.responses.push((*key, response));
             }
         }
         Ok(())
+    }
+
+    /// Applies a command unless it is a retry. Returns its stored reply, or why there is none.
+    fn apply_command(
+        &mut self,
+        apply: &mut ApplyFn<'_, M>,
+        id: CommandId,
+        bytes: &[u8],
+        has_freed_space: &mut bool,
+    ) -> Result<Result<&EncodedResult, Error>, Failure> {
+        let state = &mut self.state;
+        if id.is_named() && !id.is_release() {
+            if self.named.contains(id.session) {
+                let cause = "a command with this ID was applied earlier, and its reply is gone";
+                let reply = self.sessions.reply(id);
+                return Ok(reply.ok_or_else(|| Error::AlreadyApplied(cause.to_owned())));
+            }
+            if !self.named.insert(id.session, state.elapsed_micros) {
+                return Ok(Err(Error::Failed(named::FULL.to_owned())));
+            }
+        }
+        let index = if id.is_named() {
+            0
+        } else {
+            state.applied.index
+        };
+        let reply = self
+            .sessions
+            .apply_once(id, (index, state.unix_millis), || {
+                let command = codec::decode(bytes).map_err(|cause| state.outdated(&cause))?;
+                *has_freed_space |= M::frees_space(&command);
+                let context = state.next_context();
+                let reply =
+                    match catch_panic(|| apply(command, &context)).map_err(io::Error::downcast) {
+                        Ok(reply) => codec::encode(&mut self.replies, &reply)
+                            .map_err(|cause| format!("the command was applied, but {cause}")),
+                        Err(Ok(Rejection(cause))) => Err(cause),
+                        Err(Err(error)) => return Err(Failure::of_command(context.index, error)),
+                    };
+                let stored = reply.unwrap_or_else(|cause| [REJECTION, cause.as_bytes()].concat());
+                Ok(stored.into())
+            })?;
+        Ok(reply.ok_or_else(|| Error::Unknown("the session has expired".to_owned())))
+    }
+}
+
+fn to_response(stored: &EncodedResult) -> Result<EncodedResult, Error> {
+    match stored.strip_prefix(REJECTION) {
+        Some(cause) => Err(Error::Failed(String::from_utf8_lossy(cause).into_owned())),
+        None => Ok(stored.clone()),
     }
 }
 

@@ -8,7 +8,7 @@ use raft_log::snapshot_files::{FileReader, SnapshotFile};
 use super::checkpoint::{Checkpoint, EngineCheckpoint, Invalidation};
 use super::digest::StateDigest;
 use super::file::CountedReader;
-use super::{Failure, Replica, SnapshotStore, catch_panic, manifest_snapshot_file};
+use super::{Failure, Origin, Replica, SnapshotStore, catch_panic, manifest_snapshot_file};
 use crate::activity::Activity;
 use crate::snapshot::out_of_order_error;
 use crate::{Batch, SnapshotReader, StateMachine};
@@ -35,12 +35,9 @@ impl<M: StateMachine> Replica<M> {
             Ok(EngineState::Behind) if !has_copy => return Err(Failure::Behind),
             Ok(EngineState::LaterVersion) if !has_copy => return Err(Failure::Downgraded),
             // An error is no evidence of damage, and the engine may have the only copy of a state.
-            Err(error) if !has_copy || self.ownership.needs_proof => {
-                return Err(Failure::Unreadable(error));
-            }
+            Err(error) => return Err(Failure::Unreadable(error)),
             _ => self.restore(&mut machine, snapshot)?,
         }
-        self.ownership.has_used_engine = true;
         Ok(machine)
     }
 
@@ -50,11 +47,8 @@ impl<M: StateMachine> Replica<M> {
             Some(machine) => machine,
             None => {
                 let machine = (self.open)(self.store.group)?;
-                let is_own = match catch_panic::<_, io::Error>(|| EngineCheckpoint::read(&machine))
-                {
-                    Ok(found) => self.may_overwrite(&found, None),
-                    Err(_) => !self.ownership.needs_proof,
-                };
+                let found = catch_panic(|| EngineCheckpoint::read(&machine));
+                let is_own = found.is_ok_and(|found| self.may_overwrite(&found, None));
                 if !is_own {
                     log::warn!(
                         "group {}: the storage engine may not belong to the removed replica, and \
@@ -88,23 +82,11 @@ impl<M: StateMachine> Replica<M> {
         if checkpoint.version > M::VERSION {
             return Ok(EngineState::LaterVersion);
         }
-        // An engine commits its batch before the digest is taken, so it may have stopped at a state
-        // that has just failed the comparison with an earlier run.
-        let index = checkpoint.state.applied.index;
-        let has_digest = checkpoint.comparable_digest::<M>().is_some();
-        let found = (has_digest || self.expected.is_some_and(|it| it.index == index))
-            .then(|| StateDigest::of(machine, &self.applied.activity))
-            .transpose()?;
-        if found.is_some_and(|found| {
-            has_digest && !checkpoint.matches(found) || self.contradicts_earlier_run(found, index)
-        }) {
-            log::warn!(
-                "group {}: the storage engine does not match its checkpoint; rebuilding it",
-                self.store.group
-            );
-            return Ok(EngineState::Unusable);
-        }
-        self.applied.reset(Some(&checkpoint), found);
+        self.origin = match checkpoint.version == M::VERSION {
+            true => Origin::Engine,
+            false => Origin::EngineOfEarlierVersion,
+        };
+        self.applied.reset(Some(*checkpoint), None);
         Ok(EngineState::Resumed)
     }
 
@@ -115,12 +97,13 @@ impl<M: StateMachine> Replica<M> {
         snapshot: Option<&Snapshot>,
     ) -> Result<(), Failure> {
         self.reader = None;
+        self.origin = Origin::Snapshot;
         match snapshot.filter(|snapshot| snapshot.last().index > 0) {
             Some(snapshot) => {
                 let file = manifest_snapshot_file(snapshot.data()).ok_or(Failure::Damaged)?;
                 let (checkpoint, digest) =
                     load_file(machine, &self.store, file, &self.applied.activity)?;
-                self.applied.reset(Some(&checkpoint), digest);
+                self.applied.reset(Some(checkpoint), digest);
                 // Take the applied position from the snapshot rather than the checkpoint, because a
                 // group that was restored from a backup starts at a later position.
                 self.applied.state.applied = snapshot.last();

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use raft_log::{Index, Position, Snapshot};
 
-use super::checkpoint::Checkpoint;
-use super::digest::StateDigest;
+use super::applied::Applied;
+use super::checkpoint::EngineCheckpoint;
+use super::digest::{PendingDigest, StateDigest};
 use super::load::load_file;
 use super::{Failure, Replica, Results, SnapshotStore, catch_panic, manifest_snapshot_file};
 use crate::activity::Activity;
@@ -29,6 +30,8 @@ pub(crate) struct Save {
     /// Whether a state machine without a scratch instance may test the snapshot by loading it
     /// itself.
     pub(crate) may_reload: bool,
+    /// The space that a scratch instance must leave on the engine's volume.
+    pub(crate) reserve_bytes: u64,
     pub(crate) activity: Activity,
 }
 
@@ -37,20 +40,31 @@ struct NewFile {
     store: SnapshotStore,
     save: Save,
     last: Position,
-    checkpoint: Vec<u8>,
+}
+
+/// What a snapshot file starts with.
+struct Head {
+    /// Whether the values are tested while they are written.
+    reads_back: bool,
+    digest: PendingDigest,
+    checkpoint: Box<dyn FnOnce(StateDigest) -> Vec<u8> + Send>,
 }
 
 impl NewFile {
     fn write(
         &self,
+        head: Head,
         write_state: impl FnOnce(&mut SnapshotWriter<'_>) -> io::Result<()>,
     ) -> io::Result<Arc<[u8]>> {
-        let (id, activity) = (self.save.file_id, &self.save.activity);
-        self.store.write(id, self.last, activity, |output| {
-            let mut output = SnapshotWriter::new(output);
-            output.write_pair(&[], &self.checkpoint)?;
-            catch_panic(|| write_state(&mut output))
-        })
+        let activity = &self.save.activity;
+        let checkpoint = (head.checkpoint)(head.digest.finish(activity)?);
+        self.store
+            .write(self.save.file_id, self.last, activity, |output| {
+                let mut output = SnapshotWriter::new(output);
+                output.reads_back = head.reads_back;
+                output.write_pair(&[], &checkpoint)?;
+                catch_panic(|| write_state(&mut output))
+            })
     }
 
     /// Tests the written file in the scratch instance, if there is one.
@@ -61,7 +75,13 @@ impl NewFile {
         let tested = written.and_then(|data| {
             let load = || {
                 let file = manifest_snapshot_file(&data).ok_or(Failure::Damaged)?;
-                load_file(&mut scratch, &self.store, file, &self.save.activity)
+                // An engine may take twice the space of its snapshot.
+                if scratch.free_bytes() < self.save.reserve_bytes + 2 * file.size() {
+                    let group = self.store.group;
+                    log::warn!("group {group}: the engine's volume has no room to test a snapshot");
+                    return Ok(());
+                }
+                load_file(&mut scratch, &self.store, file, &self.save.activity).map(drop)
             };
             catch_panic(load).map_err(|failure| self.discard(&data, &failure))?;
             Ok((self.last, data))
@@ -94,8 +114,8 @@ impl<M: StateMachine> Replica<M> {
         save: Save,
         results: &mut Results,
     ) -> Result<M, Failure> {
-        let (digest, last) = (self.checked_digest(&machine)?, self.applied.state.applied);
-        let is_durable = self.make_durable(&mut machine, digest)?;
+        let last = self.applied.state.applied;
+        let is_durable = self.make_durable(&mut machine)?;
         if is_durable && !save.needs_file {
             results.save = Some(Box::new(move || Ok((last, Arc::default()))));
             return Ok(machine);
@@ -115,23 +135,28 @@ impl<M: StateMachine> Replica<M> {
                 return Ok(machine);
             }
         };
-        // The file of a durable engine is only a copy, which its receiver tests.
-        let should_reload = save.may_reload && (save.is_backup || !is_durable) && !needs_scratch;
+        let should_reload = save.may_reload && !needs_scratch;
+        // A database may lack the room for the test in its scratch instance.
+        let reads_back = scratch.is_none() || self.applied.takes_batches;
+        let head = Head {
+            reads_back,
+            digest: self.begin_digest(&machine, reads_back)?,
+            checkpoint: Box::new(self.applied.freeze_checkpoint()),
+        };
         let file = NewFile {
             store: self.store.clone(),
-            checkpoint: self.applied.encode_checkpoint(digest),
             save,
             last,
         };
         if let Some(write_state) = machine.save_in_background()? {
             results.is_untested = scratch.is_none();
             results.save = Some(Box::new(move || {
-                let written = file.write(write_state);
+                let written = file.write(head, write_state);
                 file.finish(written, scratch)
             }));
             return Ok(machine);
         }
-        let written = file.write(|output| machine.save(output));
+        let written = file.write(head, |output| machine.save(output));
         match &written {
             Ok(data) if scratch.is_none() && should_reload => {
                 machine =
@@ -147,7 +172,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Replaces the state by its new snapshot. After a failure, the state is rebuilt from the
-    /// previous snapshot and the log, or from the engine's checkpoint.
+    /// previous snapshot and the log.
     fn reload(&mut self, mut machine: M, last: Position, data: &Arc<[u8]>) -> Result<M, Failure> {
         let snapshot = Snapshot::new(last, Arc::default(), data.clone());
         if catch_panic(|| self.restore(&mut machine, Some(&snapshot))).is_ok() {
@@ -164,29 +189,40 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns whether the engine now has the state on its own disk.
-    fn make_durable(&mut self, machine: &mut M, digest: StateDigest) -> Result<bool, Failure> {
+    fn make_durable(&mut self, machine: &mut M) -> Result<bool, Failure> {
         if !self.applied.takes_batches {
-            self.persist(machine, digest)?;
-            return Ok(self.persists == Some(true));
-        }
-        self.commit_checkpoint(machine, true)?;
-        let records = machine.checkpoint_records()?;
-        if records.is_empty() {
             return Ok(false);
         }
-        let stored = Checkpoint::from_records(records).map(|it| it.state.applied);
-        match stored == Some(self.applied.state.applied) {
-            true => Ok(true),
-            false => Err(Failure::mismatch(
-                "`checkpoint_records` does not return the latest records: `apply_batch` must \
-                 store each one in place of that with the same key",
-            )),
+        self.commit_checkpoint(machine, true)?;
+        // The records may be many, and one test shows whether the engine stores them.
+        if !self.stores_records {
+            match EngineCheckpoint::read(machine)? {
+                EngineCheckpoint::Missing => return Ok(false),
+                EngineCheckpoint::Intact(it) if it.state.applied == self.applied.state.applied => {}
+                _ => {
+                    return Err(Failure::mismatch(
+                        "`checkpoint_records` does not return the latest records: `apply_batch` \
+                         must store each one in place of that with the same key",
+                    ));
+                }
+            }
+            self.stores_records = true;
         }
+        Ok(true)
     }
+}
 
-    pub(super) fn persist(&mut self, machine: &mut M, digest: StateDigest) -> io::Result<()> {
-        self.persists = Some(machine.persist(&self.applied.encode_checkpoint(digest))?);
-        self.has_unpersisted_changes = false;
-        Ok(())
-    }
+/// Writes what a snapshot of a new group with this state would hold.
+pub(crate) fn write_first_snapshot<M: StateMachine>(
+    machine: &M,
+    last: Position,
+    output: &mut dyn io::Write,
+) -> io::Result<()> {
+    let mut applied = Applied::<M>::new(0, Activity::default());
+    applied.state.applied = last;
+    applied.state.last_command = last.index;
+    let digest = StateDigest::of(machine, &applied.activity)?;
+    let mut output = SnapshotWriter::new(output);
+    output.write_pair(&[], &applied.freeze_checkpoint()(digest))?;
+    machine.save(&mut output)
 }

@@ -4,18 +4,26 @@
 //! command carries an index that was committed before its first attempt. Any earlier attempt would
 //! have been applied after that index. The command is therefore new if no session that was active
 //! after that index has been evicted. This check needs no clock.
+//!
+//! A session keeps each reply until a later command says that the client has it. A *release* says
+//! only that: its sequence number is 0, which is below that of every pending command, so it is
+//! never applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
-use std::ops::RangeInclusive;
 
 use raft_log::Index;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use crate::codec::{self, EncodedResult};
 
 /// The limits at which sessions are evicted. They affect the replicated state, so they must not
 /// change.
 const SESSIONS_MAX: usize = 16_384;
 const IDLE_MILLIS_MAX: u64 = 3_600_000;
+/// The capacity that a session without replies keeps for the next ones.
+const REPLIES_KEPT: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommandId {
@@ -27,18 +35,53 @@ pub(crate) struct CommandId {
     pub(crate) committed_before: Index,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Session<R> {
-    last_used: (Index, u64),
-    first_pending: u64,
-    /// The cached replies, by ascending sequence number. A reply is `None` if it could not be
-    /// stored in a snapshot or restored from it.
-    replies: VecDeque<(u64, Option<R>)>,
+impl CommandId {
+    /// In place of `committed_before`, this marks a command that its caller has named.
+    const NAMED: Index = Index::MAX;
+
+    /// The ID of a command that its caller has named. It has a session of its own.
+    pub(crate) fn named(name: &[u8]) -> Self {
+        Self {
+            session: XxHash3_64::oneshot(name),
+            sequence: 1,
+            first_pending: 1,
+            committed_before: Self::NAMED,
+        }
+    }
+
+    /// The ID that releases a session's replies below `first_pending`.
+    pub(crate) fn release(session: u64, first_pending: u64) -> Self {
+        Self {
+            session,
+            sequence: 0,
+            first_pending,
+            committed_before: 0,
+        }
+    }
+
+    pub(crate) fn is_named(self) -> bool {
+        self.committed_before == Self::NAMED
+    }
+
+    pub(crate) fn is_release(self) -> bool {
+        self.sequence == 0 && self.first_pending > 0
+    }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Sessions<R> {
-    sessions: BTreeMap<u64, Session<R>>,
+struct Session {
+    /// The index and the wall-clock time of the last command. The index is 0 for a named command,
+    /// whose eviction must not make other clients' commands expire.
+    last_used: (Index, u64),
+    first_pending: u64,
+    /// The cached replies, by ascending sequence number. A reply is `None` if an earlier release
+    /// could not store it.
+    replies: VecDeque<(u64, Option<EncodedResult>)>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Sessions {
+    sessions: BTreeMap<u64, Session>,
     /// The highest log index at which any evicted session was last used.
     pub(super) evicted: Index,
     /// The buckets whose sessions have changed since an engine last stored them.
@@ -46,6 +89,22 @@ pub(super) struct Sessions<R> {
     changed: BTreeSet<u8>,
     #[serde(skip)]
     tracks_changes: bool,
+    /// The size of all cached replies.
+    #[serde(skip)]
+    pub(super) reply_bytes: u64,
+}
+
+impl Session {
+    fn reply_bytes(&self) -> u64 {
+        self.replies
+            .iter()
+            .map(|it| size_of_reply(it.1.as_ref()))
+            .sum()
+    }
+}
+
+fn size_of_reply(reply: Option<&EncodedResult>) -> u64 {
+    (size_of::<(u64, Option<EncodedResult>)>() + reply.map_or(0, |it| it.len())) as u64
 }
 
 /// Sessions are stored in buckets, so that a batch rewrites only a few. Their IDs are random.
@@ -53,25 +112,14 @@ fn bucket_of(session: u64) -> u8 {
     session.to_be_bytes()[0]
 }
 
-impl<R> Default for Sessions<R> {
-    fn default() -> Self {
-        Self {
-            sessions: BTreeMap::new(),
-            evicted: 0,
-            changed: BTreeSet::new(),
-            tracks_changes: false,
-        }
-    }
-}
-
-impl<R> Sessions<R> {
+impl Sessions {
     /// Calls `apply` if the command is new. Returns its reply, unless that is no longer known.
     pub(super) fn apply_once<E>(
         &mut self,
         id: CommandId,
         last_used: (Index, u64),
-        apply: impl FnOnce() -> Result<R, E>,
-    ) -> Result<Option<&R>, E> {
+        apply: impl FnOnce() -> Result<EncodedResult, E>,
+    ) -> Result<Option<&EncodedResult>, E> {
         if self.sessions.len() >= SESSIONS_MAX {
             let mut uses: Vec<_> = self.sessions.values().map(|it| it.last_used).collect();
             let (_, &mut first_kept, _) = uses.select_nth_unstable(SESSIONS_MAX / 4);
@@ -88,11 +136,11 @@ impl<R> Sessions<R> {
         session.last_used = last_used;
         session.first_pending = session.first_pending.max(id.first_pending);
         let replies = &mut session.replies;
-        while replies
-            .front()
-            .is_some_and(|(sequence, _)| *sequence < session.first_pending)
-        {
-            replies.pop_front();
+        while let Some((_, reply)) = replies.pop_front_if(|it| it.0 < session.first_pending) {
+            self.reply_bytes -= size_of_reply(reply.as_ref());
+        }
+        if replies.is_empty() {
+            replies.shrink_to(REPLIES_KEPT);
         }
         let found = match replies.back() {
             Some((last, _)) if *last < id.sequence => Err(replies.len()),
@@ -106,11 +154,41 @@ impl<R> Sessions<R> {
                 return Ok(None);
             }
             Err(at) => {
-                replies.insert(at, (id.sequence, Some(apply()?)));
+                let reply = apply()?;
+                self.reply_bytes += size_of_reply(Some(&reply));
+                replies.insert(at, (id.sequence, Some(reply)));
                 at
             }
         };
         Ok(replies[at].1.as_ref())
+    }
+
+    /// Returns the reply to a command, if that is cached.
+    pub(super) fn reply(&self, id: CommandId) -> Option<&EncodedResult> {
+        let mut replies = self.sessions.get(&id.session)?.replies.iter();
+        replies.find(|it| it.0 == id.sequence)?.1.as_ref()
+    }
+
+    /// Returns the releases that free half of the cached replies, the oldest first.
+    pub(super) fn oldest_releases(&self) -> Vec<CommandId> {
+        let mut by_age = Vec::from_iter(&self.sessions);
+        by_age.sort_by_key(|(_, session)| session.last_used.1);
+        let mut remaining = self.reply_bytes;
+        let mut releases = Vec::new();
+        for (id, session) in by_age {
+            if remaining <= self.reply_bytes / 2 {
+                break;
+            }
+            if let Some((last, _)) = session.replies.back() {
+                remaining -= session.reply_bytes();
+                let mut release = CommandId::release(*id, last.saturating_add(1));
+                if session.last_used.0 == 0 {
+                    release.committed_before = CommandId::NAMED;
+                }
+                releases.push(release);
+            }
+        }
+        releases
     }
 
     pub(super) fn evict_idle(&mut self, unix_millis: u64) {
@@ -121,6 +199,7 @@ impl<R> Sessions<R> {
         self.sessions.retain(|id, session| {
             if is_old(session.last_used) {
                 self.changed.insert(bucket_of(*id));
+                self.reply_bytes -= session.reply_bytes();
                 self.evicted = self.evicted.max(session.last_used.0);
             }
             !is_old(session.last_used)
@@ -142,41 +221,17 @@ impl<R> Sessions<R> {
         self.sessions.extend(bucket.sessions);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.sessions.is_empty()
+    /// Computes what decoding has left out.
+    pub(super) fn measure(&mut self) {
+        self.reply_bytes = self.sessions.values().map(Session::reply_bytes).sum();
     }
 
-    /// Copies the sessions in a range of buckets, and converts their replies.
-    pub(super) fn map_replies<T>(
-        &self,
-        buckets: RangeInclusive<u8>,
-        mut map: impl FnMut(&R) -> Option<T>,
-    ) -> Sessions<T> {
-        let [first, last] = [buckets.start(), buckets.end()].map(|it| u64::from(*it) << 56);
-        let mut map =
-            |(sequence, reply): &(u64, Option<R>)| (*sequence, reply.as_ref().and_then(&mut map));
-        let sessions = self
-            .sessions
-            .range(first..=last | u64::MAX >> 8)
-            .map(|(id, session)| {
-                let Session {
-                    last_used,
-                    first_pending,
-                    ..
-                } = *session;
-                (
-                    *id,
-                    Session {
-                        last_used,
-                        first_pending,
-                        replies: session.replies.iter().map(&mut map).collect(),
-                    },
-                )
-            });
-        Sessions {
-            sessions: sessions.collect(),
-            evicted: self.evicted,
-            ..Sessions::default()
+    /// Appends the sessions of one bucket in the encoding of `Self`, unless it has none.
+    pub(super) fn encode_bucket(&self, bucket: u8, output: &mut Vec<u8>) {
+        let first = u64::from(bucket) << 56;
+        let sessions = Vec::from_iter(self.sessions.range(first..=first | u64::MAX >> 8));
+        if !sessions.is_empty() {
+            codec::append(&(sessions, self.evicted), output);
         }
     }
 }
@@ -191,10 +246,9 @@ fn retry_after_eviction_is_not_applied_again() {
             first_pending: 1,
             committed_before,
         };
-        sessions
-            .apply_once(id, (index, 0), || Ok::<_, ()>(index))
-            .unwrap()
-            .copied()
+        let apply = || Ok::<_, ()>(u64::to_le_bytes(index).to_vec().into());
+        let reply = sessions.apply_once(id, (index, 0), apply).unwrap()?;
+        reply.first_chunk().copied().map(u64::from_le_bytes)
     };
     assert_eq!([run(0, 1, 0, 1), run(0, 1, 0, 2)], [Some(1); 2]);
     for index in 3..20_000 {

@@ -132,7 +132,6 @@ impl GroupLog {
             PersistentState {
                 hard_state,
                 snapshot,
-                applied: last.index,
                 ..PersistentState::joining()
             },
         )
@@ -182,7 +181,7 @@ impl GroupLog {
             .retain(|entry| !discards_log && entry.at.index > last);
         boot.entries.shrink_to_fit();
         self.image_bytes = image_bytes(&snapshot);
-        (boot.snapshot, boot.applied) = (snapshot, last);
+        boot.snapshot = snapshot;
         self.entry_bytes = boot.entries.iter().map(Entry::size).sum();
         self.end = self.last();
     }

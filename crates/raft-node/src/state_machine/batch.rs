@@ -30,8 +30,8 @@ impl<'a, M: StateMachine> Batch<'a, M> {
     }
 
     /// Whether this transaction and all earlier ones must survive a power failure, because the node
-    /// is about to discard its log, or the engine [wants that](StateMachine::wants_sync). After
-    /// other batches, the engine may fall back to any earlier transaction since the last such one.
+    /// is about to discard its log. After other batches, the engine may fall back to any earlier
+    /// transaction since the last such one.
     pub fn needs_sync(&self) -> bool {
         self.needs_sync
     }
@@ -40,7 +40,7 @@ impl<'a, M: StateMachine> Batch<'a, M> {
     /// the records to store in the same transaction, each in place of the one with the same key.
     ///
     /// There is a header of about 100 bytes, and usually one record for each client in the batch,
-    /// with the replies that it has not confirmed yet. There are at most 257 keys.
+    /// with the replies that it has not confirmed yet. The number of keys is bounded.
     ///
     /// # Errors
     ///

@@ -3,17 +3,20 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rustix::process::{Resource, getrlimit};
 use tcp_mesh::Security;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::sleep;
 
 use super::stream::{Connection, Role, STALL_TIMEOUT, encode, write_frames};
+use crate::backup::PinnedSnapshot;
+use crate::descriptors::User;
 use crate::host::Response;
+use crate::host::request::Operation;
 use crate::node::Responder;
 use crate::{Error, Inbox, frame};
 
@@ -21,6 +24,21 @@ use crate::{Error, Inbox, frame};
 /// one more for each `PERMIT_BYTES`.
 const PERMITS: usize = 4_096;
 const PERMIT_BYTES: usize = 16 << 10;
+/// The limits for all clients together.
+const CLIENTS_MAX: usize = 16_384;
+const REQUEST_BYTES_MAX: usize = 256 << 20;
+const UNSENT_BYTES_MAX: usize = 512 << 20;
+/// Beyond the limit for unsent answers, a client that holds this much of them is disconnected.
+const SLOW_CLIENT_BYTES: usize = 1 << 20;
+
+const TOO_MANY_CLIENTS: &str = "too many clients: raise the node's limit of open files";
+
+/// What all clients of a node share.
+struct Budget {
+    clients: Semaphore,
+    request_bytes: Arc<Semaphore>,
+    unsent_bytes: AtomicUsize,
+}
 
 /// The ID of a request and its result, or `None` as a keepalive.
 pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
@@ -50,17 +68,15 @@ fn is_stranger(error: &io::Error) -> bool {
 }
 
 pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inbox) {
-    // Limit connections to half of the file descriptors, because the log needs some too. Clients
-    // get half of the connections, so that they cannot lock out peers.
-    let descriptors = getrlimit(Resource::Nofile)
-        .current
-        .and_then(|limit| usize::try_from(limit).ok());
-    let limit = descriptors.unwrap_or(usize::MAX).min(1 << 16) / 2;
-    let [connections, clients] = [limit, limit / 2].map(|limit| Arc::new(Semaphore::new(limit)));
+    let budget = Arc::new(Budget {
+        clients: Semaphore::new(CLIENTS_MAX),
+        request_bytes: Arc::new(Semaphore::new(REQUEST_BYTES_MAX)),
+        unsent_bytes: AtomicUsize::new(0),
+    });
     let mut tasks = tokio::task::JoinSet::new();
     let failures = Warnings::default();
     let rejections = Arc::new(Warnings::default());
-    while let Ok(permit) = connections.clone().acquire_owned().await {
+    loop {
         let (socket, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -69,15 +85,26 @@ pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inb
                 continue;
             }
         };
+        if !User::Peer.may_keep(&socket) {
+            failures.warn(format_args!(
+                "cannot accept connections: raise the limit of open files"
+            ));
+            continue;
+        }
+        let has_room_for_client = User::Client.may_keep(&socket);
         let security = security.clone();
         let inbox = inbox.clone();
-        let clients = clients.clone();
+        let budget = budget.clone();
         let rejections = rejections.clone();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move {
             match Connection::accept(socket, &security, &inbox.cluster).await {
                 Ok((connection, role)) => {
-                    if let Err(error) = serve(connection, role, &inbox, &clients).await {
+                    let role = role.and_then(|role| match role {
+                        Role::Client if !has_room_for_client => Err(TOO_MANY_CLIENTS.to_owned()),
+                        role => Ok(role),
+                    });
+                    if let Err(error) = serve(connection, role, &inbox, &budget).await {
                         log::debug!("the connection from {from} has ended: {error}");
                     }
                 }
@@ -86,7 +113,6 @@ pub(super) async fn accept(listener: TcpListener, security: Security, inbox: Inb
                 }
                 Err(error) => log::debug!("the handshake with {from} has failed: {error}"),
             }
-            drop(permit);
         });
     }
 }
@@ -95,45 +121,118 @@ async fn serve(
     mut connection: Connection,
     role: Result<Role, String>,
     inbox: &Inbox,
-    clients: &Semaphore,
+    budget: &Arc<Budget>,
 ) -> io::Result<()> {
     let client = role.and_then(|role| match role {
         Role::Peer => Ok(None),
-        Role::Client => clients
+        Role::Client => budget
+            .clients
             .try_acquire()
             .map(Some)
-            .map_err(|_| "too many clients: raise the limit of open files".to_owned()),
+            .map_err(|_| format!("a node accepts {CLIENTS_MAX} clients: share a `Client`")),
     });
     connection.send(&client.as_ref().map(drop)).await?;
     match client.map_err(io::Error::other)? {
-        Some(_permit) => serve_client(connection, inbox).await,
+        Some(_permit) => serve_client(connection, inbox, budget).await,
         None => loop {
             inbox.deliver(connection.reader.next().await?.to_vec());
         },
     }
 }
 
+/// What the answers to one client need.
+struct Answers {
+    frames: mpsc::UnboundedSender<(Vec<u8>, Option<Unsent>)>,
+    budget: Arc<Budget>,
+    unsent_bytes: Arc<AtomicUsize>,
+    is_too_slow: Notify,
+    /// The snapshot that the client downloads as a backup.
+    backup: Mutex<Option<Arc<PinnedSnapshot>>>,
+}
+
+/// Counts an answer until it is written.
+struct Unsent {
+    bytes: usize,
+    budget: Arc<Budget>,
+    of_client: Arc<AtomicUsize>,
+    _request: OwnedSemaphorePermit,
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        self.budget.unsent_bytes.fetch_sub(self.bytes, Relaxed);
+        self.of_client.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+impl Answers {
+    fn send(&self, id: u64, result: Result<Response, Error>, request: OwnedSemaphorePermit) {
+        let answer = |result| encode(&Answer::Some((id, result)));
+        let frame = answer(result).or_else(|error| answer(Err(Error::Failed(error.to_string()))));
+        let frame = frame.unwrap_or_default();
+        let of_all = self.budget.unsent_bytes.fetch_add(frame.len(), Relaxed);
+        let of_client = self.unsent_bytes.fetch_add(frame.len(), Relaxed);
+        let unsent = Unsent {
+            bytes: frame.len(),
+            budget: self.budget.clone(),
+            of_client: self.unsent_bytes.clone(),
+            _request: request,
+        };
+        if of_all > UNSENT_BYTES_MAX && of_client > SLOW_CLIENT_BYTES {
+            return self.is_too_slow.notify_one();
+        }
+        drop(self.frames.send((frame, Some(unsent))));
+    }
+
+    fn backup_part(&self, number: u64) -> Result<Response, Error> {
+        let snapshot = self.backup.lock().clone();
+        let snapshot = snapshot.ok_or_else(|| Error::Refused("no backup was begun".to_owned()))?;
+        let part = snapshot.backup_part(number);
+        let part = part.map_err(|error| Error::Failed(error.to_string()))?;
+        Ok(Response::new(0, part.into()))
+    }
+}
+
 async fn serve_client(
     Connection { mut reader, writer }: Connection,
     inbox: &Inbox,
+    budget: &Arc<Budget>,
 ) -> io::Result<()> {
-    let ((answers, mut unsent), permits) =
-        (mpsc::unbounded_channel(), Arc::new(Semaphore::new(PERMITS)));
+    let (frames, mut unsent) = mpsc::unbounded_channel();
+    let answers = Arc::new(Answers {
+        frames,
+        budget: budget.clone(),
+        unsent_bytes: Arc::default(),
+        is_too_slow: Notify::new(),
+        backup: Mutex::default(),
+    });
+    let permits = Arc::new(Semaphore::new(PERMITS));
     let read = async {
         loop {
             let bytes = &reader.next().await?[frame::HEADER_BYTES..];
             let (id, group, operation): (u64, _, _) =
                 frame::decode(bytes).map_err(io::Error::other)?;
-            let count = u32::try_from(1 + bytes.len() / PERMIT_BYTES).map_err(io::Error::other)?;
-            let (permit, answers) = (
-                permits.clone().acquire_many_owned(count).await.ok(),
-                answers.clone(),
-            );
-            let respond = move |result| {
-                let answer = |result| encode(&Answer::Some((id, result)));
-                let frame =
-                    answer(result).or_else(|error| answer(Err(Error::Failed(error.to_string()))));
-                drop(answers.send((frame.unwrap_or_default(), permit)));
+            let permit = acquire(&permits, 1 + bytes.len() / PERMIT_BYTES).await?;
+            let share = acquire(&budget.request_bytes, bytes.len()).await?;
+            let answers = answers.clone();
+            if let Operation::BackupPart(number) = operation {
+                tokio::task::spawn_blocking(move || {
+                    answers.send(id, answers.backup_part(number), permit);
+                });
+                continue;
+            }
+            let is_backup = matches!(operation, Operation::Backup);
+            let respond = move |mut result: Result<Response, Error>| {
+                drop(share);
+                if is_backup && let Ok(response) = &mut result {
+                    *answers.backup.lock() = response.snapshot.take().map(Arc::from);
+                }
+                answers.send(id, result, permit);
+            };
+            let operation = if is_backup {
+                Operation::Snapshot
+            } else {
+                operation
             };
             inbox.submit(group, operation, Responder::Remote(Box::new(respond)));
         }
@@ -142,12 +241,19 @@ async fn serve_client(
     let keep_alive = async {
         loop {
             sleep(STALL_TIMEOUT / 5).await;
-            drop(answers.send((encode(&Answer::None)?, None)));
+            drop(answers.frames.send((encode(&Answer::None)?, None)));
         }
     };
     tokio::select! {
         result = read => result,
         result = keep_alive => result,
         result = write_frames(writer, Vec::new(), &mut unsent) => result,
+        () = answers.is_too_slow.notified() => Err(io::Error::other("the client reads too slowly")),
     }
+}
+
+async fn acquire(semaphore: &Arc<Semaphore>, count: usize) -> io::Result<OwnedSemaphorePermit> {
+    let count = u32::try_from(count).map_err(io::Error::other)?;
+    let permit = semaphore.clone().acquire_many_owned(count).await;
+    permit.map_err(io::Error::other)
 }

@@ -181,24 +181,28 @@ pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 /// Writes `buffer` and then the queued frames, in batches. The `T` that accompanies a frame is
-/// dropped when the frame is dequeued.
+/// dropped once the frame is written.
 pub(super) async fn write_frames<T>(
     mut writer: Writer,
     mut buffer: Vec<u8>,
     frames: &mut mpsc::UnboundedReceiver<(Vec<u8>, T)>,
 ) -> io::Result<()> {
+    let mut guards = Vec::new();
     loop {
         while buffer.len() < BUFFER_BYTES
-            && let Ok((frame, _)) = frames.try_recv()
+            && let Ok((frame, guard)) = frames.try_recv()
         {
             buffer.extend(frame);
+            guards.push(guard);
         }
         writer.write_all(&std::mem::take(&mut buffer)).await?;
         writer.flush().await?;
-        let Some((frame, _)) = frames.recv().await else {
+        guards.clear();
+        let Some((frame, guard)) = frames.recv().await else {
             return Ok(());
         };
         buffer = frame;
+        guards.push(guard);
     }
 }
 

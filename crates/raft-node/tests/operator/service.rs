@@ -26,18 +26,19 @@ pub(super) struct Volume {
 #[derive(Clone, Default)]
 pub(super) struct Service {
     pub(super) volume: Arc<Mutex<Volume>>,
-    /// `None` for a program that calls `Host::open`.
-    pub(super) start: Option<Start>,
 }
 
 impl Application for Service {
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError> {
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError> {
         let service = self.clone();
         let open = move |_| Ok(service.clone());
-        match self.start {
-            Some(start) => Host::open_as(start, config, disk, seed, open),
-            None => Host::open(config, disk, seed, open),
-        }
+        Host::open(start, config, disk, seed, open)
     }
 }
 

@@ -55,10 +55,10 @@ pub(super) struct Clients {
 }
 
 impl Clients {
-    pub(super) fn start(addresses: &[String], logs: &Path) -> Self {
+    pub(super) fn start(addresses: &[String], logs: &Path, releases: [Release; 2]) -> Self {
         let (history, mut rounds, mut threads) = (History::default(), Vec::new(), Vec::new());
         let started = Instant::now();
-        for (id, release) in (0..).zip([Release::Old, Release::New].repeat(2)) {
+        for (id, release) in (0..).zip(releases.repeat(2)) {
             let mut arguments: Vec<_> = addresses.iter().map(String::as_str).collect();
             // The clients prefer different nodes.
             arguments.rotate_left(rounds.len());

@@ -63,12 +63,14 @@ fn build_against(name: &str, sources: &Path) {
         workspace = {{}}
         package = {{ name = "{name}", edition = "2024" }}
         bin = [{{ name = "{name}", path = {server:?} }}]
+        features = {{ default = ["{name}"], old = [], new = [] }}
         profile.dev = {{ debug = false, incremental = false }}
 
         [dependencies]
         log = "*"
         metrics = "*"
-        raft-node.path = {raft_node:?}
+        postcard = {{ version = "*", features = ["std"] }}
+        raft-node = {{ path = {raft_node:?}, default-features = false, features = ["tokio"] }}
         tokio = {{ version = "*", features = ["macros", "rt"] }}
         "#
     );
@@ -104,9 +106,22 @@ impl Process {
         Self { child, answers }
     }
 
+    pub(super) fn signal(&self, name: &str) {
+        run(Command::new("kill").args([name, &self.child.id().to_string()])).unwrap();
+    }
+
     pub(super) fn ask(&mut self, request: &str) -> u64 {
-        let (input, mut answer) = (self.child.stdin.as_mut().unwrap(), String::new());
+        self.send(request);
+        self.receive(request)
+    }
+
+    pub(super) fn send(&mut self, request: &str) {
+        let input = self.child.stdin.as_mut().unwrap();
         input.write_all(format!("{request}\n").as_bytes()).unwrap();
+    }
+
+    pub(super) fn receive(&mut self, request: &str) -> u64 {
+        let mut answer = String::new();
         self.answers.read_line(&mut answer).unwrap();
         match answer.trim_end().strip_prefix("ok ") {
             Some(number) => number.parse().unwrap(),

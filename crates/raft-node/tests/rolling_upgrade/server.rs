@@ -2,6 +2,7 @@
 //!
 //! It runs as `node ID ADDRESS DIRECTORY` or as `client ADDRESS...`. It answers each line of its
 //! standard input with a line that is `ok NUMBER` or `error CAUSE`, and logs to standard error.
+//! The files `database` and `leases` in its working directory choose an engine and lease reads.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -14,48 +15,21 @@ use std::{env, fs, io};
 use metrics::{Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 use raft_node::tls::Tls;
 use raft_node::{
-    Client, Config, Context, DataDir, Node, SnapshotReader, SnapshotWriter, StateMachine, Tcp,
+    Batch, CheckpointRecords, Client, Config, Context, DataDir, Node, SnapshotReader, SnapshotWriter, StateMachine, Tcp,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const CLUSTER: &str = "rolling-upgrade";
-/// This group uses `persist`. The others are in memory.
-const PERSISTENT_GROUP: u64 = 2;
 /// It makes a snapshot span several blocks. It also makes the state larger than the entries that a
 /// stopped follower misses, so that the leader archives them.
 static PADDING: [u8; 600 << 10] = [7; 600 << 10];
 
+#[derive(Default)]
 struct Counter {
     group: u64,
     count: u64,
     has_applied: bool,
-    /// Holds the count and the checkpoint.
-    file: Option<PathBuf>,
-}
-
-impl Counter {
-    fn open(directory: &Path, group: u64) -> io::Result<Self> {
-        let mut counter = Self {
-            group,
-            count: 0,
-            has_applied: false,
-            file: (group == PERSISTENT_GROUP).then(|| directory.join("counter")),
-        };
-        counter.count = counter.stored()?.map_or(0, |(count, _)| count);
-        Ok(counter)
-    }
-
-    fn stored(&self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let Some(file) = self.file.as_ref().filter(|file| file.exists()) else {
-            return Ok(None);
-        };
-        let bytes = fs::read(file)?;
-        let (count, checkpoint) = bytes
-            .split_first_chunk()
-            .ok_or(io::ErrorKind::InvalidData)?;
-        Ok(Some((u64::from_le_bytes(*count), checkpoint.to_vec())))
-    }
 }
 
 impl StateMachine for Counter {
@@ -94,19 +68,61 @@ impl StateMachine for Counter {
         self.count = 0;
         Ok(())
     }
+}
+
+/// A counter in a file, which also holds the node's records.
+struct Database {
+    counter: Counter,
+    records: BTreeMap<u16, Vec<u8>>,
+    file: PathBuf,
+}
+
+impl Database {
+    fn open(directory: &Path, group: u64) -> io::Result<Self> {
+        let file = directory.join(format!("counter-{group}"));
+        let (count, records) = match file.exists() {
+            true => postcard::from_bytes(&fs::read(&file)?).map_err(io::Error::other)?,
+            false => Default::default(),
+        };
+        let counter = Counter { group, count, has_applied: false };
+        Ok(Self { counter, records, file })
+    }
+}
+
+impl StateMachine for Database {
+    type Command = String;
+    type Reply = u64;
+    type Query = ();
+    type Answer = u64;
 
     /// The test kills only processes, so the file needs no sync.
-    fn persist(&mut self, checkpoint: &[u8]) -> io::Result<bool> {
-        let Some(file) = &self.file else {
-            return Ok(false);
-        };
-        let new = file.with_extension("new");
-        fs::write(&new, [&self.count.to_le_bytes(), checkpoint].concat())?;
-        fs::rename(new, file).map(|()| true)
+    fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
+        let records = batch.apply(|command, context| self.counter.apply(command, context))?;
+        self.records.extend(records);
+        let bytes = postcard::to_vec(&(self.counter.count, &self.records));
+        let new = self.file.with_extension("new");
+        fs::write(&new, bytes.map_err(io::Error::other)?)?;
+        fs::rename(new, &self.file)
     }
 
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.stored()?.map(|(_, checkpoint)| checkpoint))
+    fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
+        Ok(self.records.clone().into_iter().collect())
+    }
+
+    fn query(&self, (): ()) -> io::Result<u64> {
+        self.counter.query(())
+    }
+
+    fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
+        self.counter.save(output)
+    }
+
+    fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()> {
+        self.counter.load(input)
+    }
+
+    fn clear(&mut self) -> io::Result<()> {
+        self.counter.clear()
     }
 }
 
@@ -161,7 +177,12 @@ fn tls() -> io::Result<Option<Tls>> {
     key.exists().then(load).transpose()
 }
 
-async fn start(id: u64, address: &str, directory: &str) -> Result<Node<Counter>> {
+async fn run<M: StateMachine<Query = (), Answer = u64>>(
+    id: u64,
+    address: &str,
+    directory: &str,
+    open: impl Fn(u64) -> io::Result<M> + Send + Sync + 'static,
+) -> Result<()> {
     let mut config = Config::new(CLUSTER, id, address);
     // The test decides who leads, also on a busy host.
     config.election_timeout = Duration::from_secs(3);
@@ -170,12 +191,20 @@ async fn start(id: u64, address: &str, directory: &str) -> Result<Node<Counter>>
     config.snapshot_bytes = 4 << 10;
     config.segment_bytes = 256 << 10;
     let (disk, transport) = (DataDir::open(directory)?, Tcp::bind(address, tls()?)?);
-    let directory = PathBuf::from(directory);
-    let open = move |group| Counter::open(&directory, group);
-    Ok(Node::start(config, disk, transport, open).await?)
+    #[cfg(feature = "old")]
+    let node = Node::start(config, disk, transport, open).await?;
+    #[cfg(feature = "new")]
+    let node = {
+        config.lease_reads = Path::new("leases").exists();
+        match id == 1 && !disk.has_log() {
+            true => Node::bootstrap(config, disk, transport, open).await?,
+            false => Node::join(config, disk, transport, open).await?,
+        }
+    };
+    serve(async |words| operate(&node, words).await).await
 }
 
-async fn operate(node: &Node<Counter>, words: &[&str]) -> Result<u64> {
+async fn operate<M: StateMachine<Query = (), Answer = u64>>(node: &Node<M>, words: &[&str]) -> Result<u64> {
     let group = |id: &str| id.parse().map(|id| node.group(id));
     match *words {
         ["create", id, ref addresses @ ..] => {
@@ -198,6 +227,8 @@ async fn operate(node: &Node<Counter>, words: &[&str]) -> Result<u64> {
                 None => Ok(group.query_stale(&()).await?),
             };
         }
+        #[cfg(feature = "new")]
+        ["leased-count", id] => return Ok(group(id)?.query_leased(&()).await?),
         ["metric", name] => return Ok(counter(name).load(Ordering::Relaxed)),
         _ => return Err("unknown request".into()),
     }
@@ -207,6 +238,10 @@ async fn operate(node: &Node<Counter>, words: &[&str]) -> Result<u64> {
 async fn request(client: &Client<Counter>, words: &[&str]) -> Result<u64> {
     match *words {
         ["increment", id] => Ok(client.propose(id.parse()?, &"-".repeat(64)).await?),
+        #[cfg(feature = "new")]
+        ["read", id] if Path::new("leases").exists() => {
+            Ok(client.query_leased(id.parse()?, &()).await?)
+        }
         ["read", id] => Ok(client.query(id.parse()?, &()).await?),
         _ => Err("unknown request".into()),
     }
@@ -230,9 +265,14 @@ async fn main() -> Result<()> {
     metrics::set_global_recorder(Recorder)?;
     let arguments: Vec<_> = env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["node", id, address, directory] if Path::new("database").exists() => {
+            let engines = PathBuf::from(directory);
+            let open = move |group| Database::open(&engines, group);
+            run(id.parse()?, address, directory, open).await
+        }
         ["node", id, address, directory] => {
-            let node = start(id.parse()?, address, directory).await?;
-            serve(async |words| operate(&node, words).await).await
+            let open = |group| Ok(Counter { group, ..Counter::default() });
+            run(id.parse()?, address, directory, open).await
         }
         ["client", ref addresses @ ..] => {
             let client = Client::new(CLUSTER, addresses.iter().copied(), tls()?)

@@ -35,8 +35,6 @@ type Committed = (State, BTreeMap<u16, Vec<u8>>);
 /// The storage engine of a node.
 #[derive(Default)]
 pub(crate) struct Engine {
-    pub(crate) is_durable: bool,
-    pub(crate) persisted: BTreeMap<GroupId, (State, Vec<u8>)>,
     /// Whether the engine commits each batch, and has a concurrent reader and a scratch instance.
     pub(crate) takes_batches: bool,
     pub(crate) committed: BTreeMap<GroupId, Committed>,
@@ -44,6 +42,8 @@ pub(crate) struct Engine {
     /// The size of the records that the latest batch has stored.
     pub(crate) record_bytes: usize,
     pub(crate) lacks_scratch: bool,
+    /// The free space on the engine's own volume, were it empty.
+    pub(crate) capacity: Option<u64>,
     pub(crate) cannot_open: bool,
     /// Whether reading the checkpoint fails.
     pub(crate) is_locked: bool,
@@ -58,8 +58,9 @@ pub(crate) struct Engine {
     pub(crate) loads: u64,
     pub(crate) saves: u64,
     pub(crate) queries: u64,
-    /// How long a query takes, and how long those of the running job have taken.
+    /// How long a query and a save take, and how long those of the running job have taken.
     pub(crate) query_time: u64,
+    pub(crate) save_time: u64,
     pub(crate) busy_time: u64,
     pub(crate) destroyed: Vec<GroupId>,
 }
@@ -69,11 +70,14 @@ impl Engine {
         self.committed = self.synced.clone();
     }
 
+    /// Damages one of the node's records.
     pub(crate) fn damage(&mut self, group: GroupId, truncates: bool, bit: u64) {
-        let (state, checkpoint) = self.persisted.get_mut(&group).unwrap();
+        let records = &mut self.committed.get_mut(&group).unwrap().1;
+        let record = records.values_mut().last().unwrap();
+        let middle = record.len() / 2;
         match truncates {
-            true => checkpoint.truncate(checkpoint.len() / 2),
-            false => state.account.0 ^= 1 << bit,
+            true => record.truncate(middle),
+            false => record[middle] ^= 1 << (bit % 8),
         }
     }
 
@@ -102,8 +106,7 @@ impl<const VERSION: u32> Machine<VERSION> {
         move |group| {
             let stored = engine.lock().unwrap();
             Engine::fail_if(stored.cannot_open, "the volume is missing")?;
-            let committed = stored.committed.get(&group).map(|it| &it.0);
-            let state = committed.or_else(|| stored.persisted.get(&group).map(|it| &it.0));
+            let state = stored.committed.get(&group).map(|it| &it.0);
             let state = state.cloned().unwrap_or_default();
             Ok(Self {
                 group,
@@ -153,7 +156,10 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
-        self.engine.lock().unwrap().saves += 1;
+        let mut engine = self.engine.lock().unwrap();
+        engine.saves += 1;
+        engine.busy_time += engine.save_time;
+        drop(engine);
         output.write(&self.account())?;
         self.state
             .blobs
@@ -191,9 +197,7 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
     }
 
     fn destroy(self) -> io::Result<()> {
-        let mut engine = self.engine.lock().unwrap();
-        engine.persisted.remove(&self.group);
-        engine.destroyed.push(self.group);
+        self.engine.lock().unwrap().destroyed.push(self.group);
         Ok(())
     }
 
@@ -203,22 +207,6 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
 
     fn frees_space(command: &Command) -> bool {
         matches!(command, Command::DeleteAll)
-    }
-
-    fn persist(&mut self, checkpoint: &[u8]) -> io::Result<bool> {
-        let mut engine = self.engine.lock().unwrap();
-        if engine.is_durable {
-            engine
-                .persisted
-                .insert(self.group, (self.state.clone(), checkpoint.to_vec()));
-        }
-        Ok(engine.is_durable)
-    }
-
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        let engine = self.engine.lock().unwrap();
-        Engine::fail_if(engine.is_locked, "the database is locked")?;
-        Ok(engine.persisted.get(&self.group).map(|it| it.1.clone()))
     }
 }
 
@@ -235,6 +223,10 @@ impl<const VERSION: u32> StateMachine for Batched<VERSION> {
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
         let needs_sync = batch.needs_sync();
         let records = batch.apply(|command, context| self.0.apply(command, context))?;
+        Engine::fail_if(
+            self.free_bytes() == 0,
+            "no space left on the engine's volume",
+        )?;
         let engine = &mut *self.0.engine.lock().unwrap();
         engine.record_bytes = records.iter().map(|it| it.1.len()).sum();
         let committed = engine.committed.entry(self.0.group).or_default();
@@ -253,8 +245,10 @@ impl<const VERSION: u32> StateMachine for Batched<VERSION> {
         Ok(committed.unwrap_or_default().1.into_iter().collect())
     }
 
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        self.0.checkpoint()
+    fn free_bytes(&self) -> u64 {
+        let used: usize = self.0.state.blobs.values().map(Vec::len).sum();
+        let capacity = self.0.engine.lock().unwrap().capacity;
+        capacity.map_or(u64::MAX, |it| it.saturating_sub(used as u64))
     }
 
     fn query(&self, (): ()) -> io::Result<Account> {

@@ -7,28 +7,34 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use raft_node::disk::{Disk, Storage};
-use raft_node::host::{Done, Host, Job, Request, Response};
+use raft_node::host::{Done, Host, Job, Request, Response, Start};
 use raft_node::{Config, Error, GroupId, NodeError, NodeId, StateMachine};
 use raft_node_sim::cluster::{Application, Cluster, Node};
 pub(crate) use raft_node_sim::cluster::{LOG, MS, SECOND, SNAPSHOTS};
 
 use machine::{Account, Batched, Command, Engine, Machine};
 
-type Start = Rc<dyn Fn(Config, Arc<dyn Disk>, u64) -> Result<Host, NodeError>>;
+type Open = Rc<dyn Fn(Start, Config, Arc<dyn Disk>, u64) -> Result<Host, NodeError>>;
 
 /// Runs a version of [`Machine`], unless a test has installed another state machine.
 pub(crate) struct Program {
     pub(crate) engine: Arc<Mutex<Engine>>,
     pub(crate) version: u32,
-    other: Option<Start>,
+    other: Option<Open>,
 }
 
 impl Application for Program {
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError> {
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError> {
         match (&self.other, self.version) {
-            (Some(start), _) => start(config, disk, seed),
-            (None, 1) => self.start_version::<1>(config, disk, seed),
-            (None, _) => self.start_version::<2>(config, disk, seed),
+            (Some(open), _) => open(start, config, disk, seed),
+            (None, 1) => self.start_version::<1>(start, config, disk, seed),
+            (None, _) => self.start_version::<2>(start, config, disk, seed),
         }
     }
 
@@ -43,6 +49,7 @@ impl Application for Program {
 impl Program {
     fn start_version<const VERSION: u32>(
         &self,
+        start: Start,
         config: Config,
         disk: Arc<dyn Disk>,
         seed: u64,
@@ -50,8 +57,10 @@ impl Program {
         let open = Machine::<VERSION>::opener(self.engine.clone());
         let takes_batches = self.engine.lock().unwrap().takes_batches;
         match takes_batches {
-            true => Host::open(config, disk, seed, move |group| open(group).map(Batched)),
-            false => Host::open(config, disk, seed, open),
+            true => Host::open(start, config, disk, seed, move |group| {
+                open(group).map(Batched)
+            }),
+            false => Host::open(start, config, disk, seed, open),
         }
     }
 }
@@ -116,7 +125,8 @@ impl Steps for Sim {
         id: NodeId,
         open: impl Fn(GroupId) -> io::Result<M> + Clone + Send + Sync + 'static,
     ) {
-        let start = move |config, disk, seed| Host::open(config, disk, seed, open.clone());
+        let start =
+            move |start, config, disk, seed| Host::open(start, config, disk, seed, open.clone());
         self.node(id).application.other = Some(Rc::new(start));
         self.start(id);
     }
@@ -187,7 +197,7 @@ impl Steps for Sim {
     }
 
     fn damage(&mut self, id: NodeId, truncates: bool) {
-        let groups = Vec::from_iter(self.engine(id).persisted.keys().copied());
+        let groups = Vec::from_iter(self.engine(id).committed.keys().copied());
         let bit = self.random(64);
         if !groups.is_empty() && self.random(4) == 0 {
             let group = self.pick(&groups);

@@ -354,7 +354,6 @@ fn disk(raft: &Raft) -> PersistentState {
         entries: durable
             .filter_map(|index| log.entry(index).cloned())
             .collect(),
-        applied: 0,
         beyond: EntriesAfterGap::new(),
     }
 }

@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use linearizability::{Operation as RecordedOperation, Response};
-use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Effect, Operation, ReadConsistency};
+use raft_kv::client::{self, Client, ReadConsistency};
+use raft_kv::store::{Effect, Operation};
+use raft_node::Error;
+use serde_bytes::ByteBuf;
 
 use crate::ClientArgs;
 
@@ -124,8 +126,9 @@ impl LoadClient {
         }
     }
 
-    fn request(&mut self, key: &str, kind: &OperationKind) -> Result<OperationResult, ClientError> {
-        let key = key.as_bytes();
+    fn request(&mut self, key: &str, kind: &OperationKind) -> Result<OperationResult, Error> {
+        let key = ByteBuf::from(key);
+        let bytes = |text: &String| ByteBuf::from(text.as_str());
         let operation = match kind {
             OperationKind::Get => {
                 // Lease reads are linearizable here, because all servers share the host's clock.
@@ -137,29 +140,29 @@ impl LoadClient {
                 };
                 let any = self.random_below(u64::try_from(self.readers.len()).unwrap_or(0).max(1));
                 let any = usize::try_from(any).unwrap_or(0);
-                let value = match self.readers.get_mut(any) {
-                    Some(reader) => reader.get(key, ReadConsistency::Stale)?,
-                    None => self.client.get(key, consistency)?,
+                let value = match self.readers.get(any) {
+                    Some(reader) => client::get(reader, &key, ReadConsistency::Stale)?,
+                    None => client::get(&self.client, &key, consistency)?,
                 };
                 let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
                 return Ok(OperationResult::Value(value));
             }
             OperationKind::Put(value) => Operation::Put {
                 key,
-                value: value.as_bytes(),
+                value: bytes(value),
             },
             OperationKind::Append(value) => Operation::Append {
                 key,
-                value: value.as_bytes(),
+                value: bytes(value),
             },
             OperationKind::Delete => Operation::Delete { key },
             OperationKind::Cas(expected, value) => Operation::CompareAndSet {
                 key,
-                expected: expected.as_ref().map(String::as_bytes),
-                value: value.as_bytes(),
+                expected: expected.as_ref().map(bytes),
+                value: bytes(value),
             },
         };
-        Ok(match self.client.write(operation)? {
+        Ok(match client::write(&self.client, &operation)? {
             Effect::Swapped(swapped) => OperationResult::Swapped(swapped),
             _ => OperationResult::Done,
         })

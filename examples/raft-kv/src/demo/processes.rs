@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use raft_server::Security;
-use raft_server::internal::flip_a_bit;
-use raft_server::tls::Tls;
+use raft_node::Security;
+use raft_node::tls::Tls;
 use tempfile::TempDir;
 
 pub(crate) struct Processes {
@@ -147,11 +146,6 @@ impl Processes {
         let state = if plugged { "up" } else { "down" };
         ip(&["link", "set", &net.veth(id), state])?;
         Ok(true)
-    }
-
-    /// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
-    pub(crate) fn corrupt_log(&self, id: u64) -> Result<u64> {
-        Ok(flip_a_bit(&self.data_dir(id))?)
     }
 
     /// The standard error of all servers.

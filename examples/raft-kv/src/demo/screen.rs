@@ -6,7 +6,7 @@ use std::time::Instant;
 use crossterm::cursor::MoveUp;
 use crossterm::queue;
 use crossterm::terminal::{Clear, ClearType};
-use raft_kv::protocol::Status;
+use raft_node::Status;
 
 use crate::admin;
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft_node::disk::Disk;
-use raft_node::host::{Host, Request, Response};
+use raft_node::host::{Host, Request, Response, Start};
 use raft_node::{Config, Error, NodeError, StateMachine};
 
 use crate::{Failure, Mistake};
@@ -36,12 +36,12 @@ impl Random {
     }
 }
 
-type Start = dyn Fn(&Path, Config, Arc<dyn Disk>, u64) -> Result<Host, NodeError>;
+type Open = dyn Fn(&Path, Start, Config, Arc<dyn Disk>, u64) -> Result<Host, NodeError>;
 type Generator = Box<dyn Fn(&mut Random) -> Result<Request, Error>>;
 
 /// One version of the application, without its types.
 struct Program {
-    start: Arc<Start>,
+    start: Arc<Open>,
     command: Generator,
 }
 
@@ -51,9 +51,9 @@ impl Program {
         command: impl Fn(&mut Random) -> M::Command + 'static,
     ) -> Self {
         let open = Arc::new(open);
-        let start = move |root: &Path, config, disk, seed| {
+        let start = move |root: &Path, start, config, disk, seed| {
             let (open, root) = (open.clone(), root.to_owned());
-            Host::open(config, disk, seed, move |group| {
+            Host::open(start, config, disk, seed, move |group| {
                 let directory = root.join(group.to_string());
                 std::fs::create_dir_all(&directory)?;
                 open(&directory)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use raft_node::disk::Disk;
-use raft_node::host::{Done, Host, Job, JobKind, Output, Request, Response};
+use raft_node::host::{Done, Host, Job, JobKind, Output, Request, Response, Start};
 use raft_node::{Config, Error, GroupId, NodeError, NodeId, Status};
 
 pub use disk::{Contents, LOG, SNAPSHOTS, SimDisk};
@@ -30,7 +30,13 @@ pub trait Application {
     /// # Errors
     ///
     /// Those of `Host::open`.
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError>;
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError>;
 
     /// Runs one of the node's jobs. Returns its result, and the simulated time that it has taken.
     fn run(&self, job: Job) -> (Done, u64) {
@@ -50,6 +56,8 @@ enum Event {
 pub struct Node<A> {
     /// The program of the next start.
     pub application: A,
+    /// How the node starts next. Node 1 bootstraps once, and all other starts join.
+    pub start: Start,
     /// The settings of the next start.
     pub config: Config,
     /// The disk with the log and the snapshots.
@@ -107,6 +115,11 @@ impl<A: Application> Cluster<A> {
             (config.segment_bytes, config.reserve_bytes) = (16 << 10, 1 << 20);
             let node = Node {
                 application,
+                start: if id == 1 {
+                    Start::Bootstrap
+                } else {
+                    Start::Join
+                },
                 config,
                 disk: SimDisk::default(),
                 failure: None,
@@ -160,8 +173,14 @@ impl<A: Application> Cluster<A> {
         if node.host.is_none() {
             (node.started_at, node.needs_poll, node.failure) = (now, true, None);
             let disk = Arc::new(node.disk.clone());
-            match node.application.start(node.config.clone(), disk, seed) {
-                Ok(host) => node.host = Some(host),
+            match node
+                .application
+                .start(node.start, node.config.clone(), disk, seed)
+            {
+                Ok(host) => {
+                    node.host = Some(host);
+                    node.start = Start::Join;
+                }
                 Err(error) => node.failure = Some(error),
             }
         }
@@ -360,7 +379,7 @@ impl<A: Application> Cluster<A> {
                 let node = &self.nodes[&id];
                 let time = match job.kind() {
                     JobKind::Log => node.log_time,
-                    JobKind::StateMachine => node.job_time,
+                    JobKind::StateMachine | JobKind::Digest => node.job_time,
                     JobKind::Snapshot => node.job_time + node.snapshot_time,
                     _ => 0,
                 };

@@ -46,7 +46,7 @@ pub enum Mistake {
     /// The state is wrong or missing after a power failure.
     #[error(
         "the engine loses its checkpoint in a power failure: sync when `Batch::needs_sync` says \
-         so, or in `persist`"
+         so"
     )]
     UnsyncedCheckpoint,
     /// The state is wrong after a rolling upgrade.

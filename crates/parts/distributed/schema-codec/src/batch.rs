@@ -21,6 +21,15 @@ pub fn to_bytes<T: Serialize + DeserializeOwned>(values: &[T]) -> Result<Vec<u8>
     write(&mut Encoder::verified::<T>(), values)
 }
 
+/// Like [`to_bytes`], for a caller that decodes the result itself before relying on it.
+///
+/// # Errors
+///
+/// A value that cannot be serialized.
+pub fn to_bytes_unchecked<T: Serialize>(values: &[T]) -> Result<Vec<u8>, SchemaError> {
+    write(&mut Encoder::default(), values)
+}
+
 /// Like [`to_bytes`], but sorts hash tables, so that equal values give equal bytes.
 ///
 /// # Errors

@@ -35,7 +35,21 @@ pub fn to_comparable_bytes<T>(value: &T) -> Result<Comparable, SchemaError>
 where
     T: Serialize + DeserializeOwned,
 {
-    let mut encoder = Encoder::canonical::<T>();
+    write(Encoder::canonical::<T>(), value)
+}
+
+/// Returns the same bytes as [`to_comparable_bytes`], without reading the value back.
+///
+/// # Errors
+///
+/// A value that cannot be serialized.
+pub fn to_comparable_bytes_unchecked<T: Serialize>(value: &T) -> Result<Comparable, SchemaError> {
+    let mut encoder = Encoder::default();
+    encoder.schema.is_canonical = true;
+    write(encoder, value)
+}
+
+fn write<T: Serialize>(mut encoder: Encoder, value: &T) -> Result<Comparable, SchemaError> {
     let mut bytes = batch::write(&mut encoder, slice::from_ref(value))?;
     if !encoder.schema.has_unsorted_map {
         return Ok(Comparable::Canonical(bytes));
@@ -52,7 +66,7 @@ where
 }
 
 /// Copies a value with names in place of the schema's numbers, which depend on the order of the
-/// entries. The recursion depth is bounded, because the encoder has read the value back.
+/// entries. The recursion depth is bounded, because the encoder refuses deeper values.
 fn write_sorted(reader: &mut Reader<'_>, id: usize, out: &mut Vec<u8>) -> Result<(), Error> {
     let node = reader.node(id)?;
     out.push(node.kind as u8);

@@ -24,8 +24,10 @@ mod ser;
 mod value;
 mod writer;
 
-pub use batch::{from_bytes, from_bytes_unchecked, to_bytes, to_canonical_bytes};
-pub use comparable::{Comparable, to_comparable_bytes};
+pub use batch::{
+    from_bytes, from_bytes_unchecked, to_bytes, to_bytes_unchecked, to_canonical_bytes,
+};
+pub use comparable::{Comparable, to_comparable_bytes, to_comparable_bytes_unchecked};
 pub use decoder::Decoder;
 pub use encoder::{Encoder, Run};
 pub use error::{FormatError, SchemaError};

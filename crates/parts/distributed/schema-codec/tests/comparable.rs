@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use schema_codec::{Comparable, to_canonical_bytes, to_comparable_bytes};
+use schema_codec::{
+    Comparable, to_canonical_bytes, to_comparable_bytes, to_comparable_bytes_unchecked,
+};
 use serde_json::{Value, json};
 
 types! {
@@ -59,5 +61,19 @@ fn other_values_keep_their_canonical_bytes() {
     assert_eq!(
         to_comparable_bytes(&value),
         Ok(Comparable::Canonical(canonical))
+    );
+}
+
+#[test]
+fn unchecked_bytes_equal_the_checked_ones() {
+    let table = HashMap::<_, _>::from_iter((0..50).map(|key| (key, vec![Some(key); 2])));
+    assert_eq!(
+        to_comparable_bytes_unchecked(&table),
+        to_comparable_bytes(&table)
+    );
+    let values = [table];
+    assert_eq!(
+        schema_codec::to_bytes_unchecked(&values),
+        schema_codec::to_bytes(&values)
     );
 }

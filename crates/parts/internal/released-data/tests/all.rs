@@ -18,7 +18,6 @@ mod pci;
 mod race_reports;
 mod raft_kv;
 mod raft_nodes;
-mod raft_servers;
 mod recordings;
 mod replicated_database;
 mod saved_vms;

@@ -12,9 +12,10 @@ use raft_node::{DataDir, Error, Group, GroupId, NodeId, backup};
 
 use crate::archive::{Unpacked, unpack, unpack_all};
 use crate::raft_nodes::{Cluster, Service, Start, run_with_repairs, run_without_repairs};
-use crate::raft_servers::TIMEOUT;
 use engine::{Command, FILES, PERSISTS, Reply, Rows, RowsAfter, SUMS, Table};
 
+/// This only ends a test that hangs.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ARCHIVE: &str = "1c9822df/node.tar.xz";
 
 const SERVICE: Service<Table> = Service {

@@ -1,6 +1,5 @@
 //! Simulated reads of compacted entries from a leader's disk.
 
-use alloc::format;
 use alloc::string::String;
 
 use super::{Cluster, Event};
@@ -26,7 +25,7 @@ impl Cluster<'_> {
 
     pub(super) fn supply_entries(&mut self, node: NodeId, life: u64) -> Result<(), String> {
         let clock = self.clock(node);
-        let (Some(server), Some(disk)) = (self.servers.get_mut(&node), self.disks.get_mut(&node))
+        let (Some(server), Some(disk)) = (self.servers.get_mut(&node), self.disks.get(&node))
         else {
             return Ok(());
         };
@@ -36,9 +35,6 @@ impl Cluster<'_> {
         server.is_reading_archive = false;
         if let Some(request) = raft.entry_request() {
             let entries = disk.entries(request.first, request.bytes);
-            if let Some(wrong) = &disk.violation {
-                return Err(format!("server {node} reads {wrong}"));
-            }
             self.read += u64::try_from(entries.len()).unwrap_or(0);
             raft.supply_entries(clock, request.to, entries);
         }

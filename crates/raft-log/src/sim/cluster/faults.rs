@@ -8,13 +8,11 @@ use alloc::vec::Vec;
 use super::{Cluster, Event, STEPS_MAX};
 use crate::sim::Fault;
 use crate::sim::disk::Disk;
+use crate::sim::machine::StateMachine;
 use crate::{NodeId, PersistentState, Position, Raft, StateRole};
 
 impl Cluster<'_> {
     pub(super) fn start(&mut self, node: NodeId) -> Result<(), String> {
-        if self.awaits_admission(node) {
-            return Ok(());
-        }
         let clock = self.clock(node);
         let options = self.options(node);
         let (Some(server), Some(disk)) = (self.servers.get_mut(&node), self.disks.get(&node))
@@ -32,8 +30,8 @@ impl Cluster<'_> {
         if self.is_extended {
             server.restart_extensions(self.rng.next());
         }
-        server.machine = server.load_snapshot(&disk.image.snapshot)?;
-        server.applied_index = disk.image.snapshot.last().index;
+        server.machine = StateMachine::default();
+        server.applied_index = 0;
         server.raft = Some(raft);
         server.life += 1;
         server.tick_at = 0;
@@ -55,9 +53,6 @@ impl Cluster<'_> {
         server.ready.clear();
         disk.crash(&mut self.rng);
         self.checker.record_crash(node, disk);
-        if let Some(disk_loss) = self.disk_loss {
-            self.wipe_disk(node, disk_loss);
-        }
         if self.scenario.has(Fault::Rot)
             && self.rng.below(2) == 0
             && self.may_corrupt(node)

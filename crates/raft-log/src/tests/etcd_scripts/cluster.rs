@@ -188,7 +188,6 @@ impl Cluster {
                         hard_state: HardState::default(),
                         snapshot: Snapshot::new(last, Arc::new(membership.clone()), data),
                         entries: Vec::new(),
-                        applied: index,
                         beyond: EntriesAfterGap::new(),
                     }
                 }

@@ -1,4 +1,4 @@
-//! Schedules the state machine's batches, digests and rebuilds.
+//! Schedules the state machine's batches and rebuilds.
 
 use std::mem;
 
@@ -7,7 +7,6 @@ use raft_log::{Entry, Index, Membership, PersistentState, Time};
 use super::{Group, Origin, new_driver};
 use crate::NodeError;
 use crate::activity::Activity;
-use crate::config::capped_micros;
 use crate::host::job::{GroupJob, JobKind};
 use crate::host::metrics::seconds;
 use crate::host::request::Operation;
@@ -15,8 +14,6 @@ use crate::host::{Response, Shared};
 use crate::replica::{Execute, Failure, Replicated, Results, Task, Visitor};
 use crate::shared_log::Removal;
 
-/// The minimum interval between digests, as a multiple of the time that one digest takes.
-const INTERVAL_PER_DIGEST: Time = 20;
 /// The batch size that indicates that a follower is catching up. After a batch this large, the
 /// follower applies the next entries without delay.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
@@ -43,26 +40,18 @@ pub(super) struct Applier {
     pub(super) visits: Vec<(u64, Visitor)>,
     /// Whether the first batch has ended without finding somebody else's data in the engine.
     pub(super) has_tried_engine: bool,
-    is_database: bool,
+    pub(super) is_database: bool,
+    /// Whether the engine's volume had less than the reserve free at `measured_at`.
+    pub(super) is_volume_low: bool,
+    measured_at: Time,
     pub(super) is_saving: bool,
     /// Whether the running batch replaces the state.
     pub(super) is_loading: bool,
-    /// The number of batches that have replaced the state.
-    loads: u64,
     pub(super) activity: Activity,
     /// The steps of the state machine when the running batch was queued, and at the latest check.
     steps: [u64; 2],
     progressed_at: Time,
     check_progress_at: Time,
-    /// Whether a membership change waits for a new digest.
-    pub(super) wants_digest: bool,
-    /// When the state was last hashed for comparison with other replicas. `checked_at` is when it
-    /// was last hashed for any purpose.
-    compared_at: Option<Time>,
-    checked_at: Time,
-    /// The durations of the last two batches that took a digest. Two are kept, because one may have
-    /// included a slow command.
-    digest_times: [Time; 2],
     /// Whether the state has been rebuilt since another replica reported a conflicting digest.
     has_rebuilt: bool,
     /// The index up to which the log was searched for the entry that deletes the group.
@@ -78,17 +67,6 @@ pub(super) struct Applier {
 }
 
 impl Applier {
-    fn digest_interval(&self, shared: &Shared) -> Time {
-        let [before, last] = self.digest_times;
-        capped_micros(shared.config.digest_interval).max(before.min(last) * INTERVAL_PER_DIGEST)
-    }
-
-    /// Whether an idle state must be hashed again before it is read. A database may be far too
-    /// large for a query to wait for that.
-    pub(super) fn is_recheck_due(&self, shared: &Shared) -> bool {
-        !self.is_database && shared.now >= self.checked_at + self.digest_interval(shared)
-    }
-
     pub(super) fn next_progress_check(&self) -> Option<Time> {
         self.replica.is_none().then_some(self.check_progress_at)
     }
@@ -140,7 +118,8 @@ impl Group {
         self.applier.has_rebuilt = is_in_doubt;
         if self.driver.must_restore() {
             self.queries.reader = None;
-            if self.queries.running > 0 {
+            self.digests.next_job = None;
+            if self.queries.running > 0 || self.is_hashing() {
                 return None;
             }
         }
@@ -149,7 +128,14 @@ impl Group {
             true => self.driver.has_work().then(|| self.work_deadline(shared)),
             false => Some(0),
         };
-        let due_at = snapshot_at.into_iter().chain(work_at).min()?;
+        // An empty task measures the engine's volume again.
+        let is_waiting_for_space = self.applier.is_volume_low && self.applier.failure.is_none();
+        let measure_at = (is_waiting_for_space && !shared.is_stopping)
+            .then_some(self.applier.measured_at + shared.election_timeout);
+        let due_at = [snapshot_at, work_at, measure_at]
+            .into_iter()
+            .flatten()
+            .min()?;
         if shared.now < due_at {
             return Some(due_at);
         }
@@ -169,6 +155,8 @@ impl Group {
             .filter(|at| *at <= shared.now)
             .map(|_| self.begin_snapshot(shared, last));
         let is_large = work.entries.iter().map(Entry::size).sum::<u64>() >= LARGE_BATCH_BYTES;
+        let recheck = !work.reads.is_empty() && self.is_recheck_due(shared);
+        let sheds_replies = self.must_shed_replies(shared);
         let applier = &mut self.applier;
         applier.collect_until = if is_large {
             0
@@ -177,7 +165,6 @@ impl Group {
         };
         (applier.started_at, applier.is_saving) = (shared.now, save.is_some());
         applier.is_loading = restored.is_some();
-        applier.loads += u64::from(applier.is_loading);
         (applier.steps, applier.progressed_at) = ([applier.activity.steps(); 2], shared.now);
         applier.check_progress_at = shared.now + shared.request_timeout / CHECKS_PER_TIMEOUT;
         let kind = match applier.is_saving {
@@ -185,7 +172,8 @@ impl Group {
             false => JobKind::StateMachine,
         };
         let task = Task {
-            recheck: !work.reads.is_empty() && applier.is_recheck_due(shared),
+            recheck,
+            sheds_replies,
             snapshot: work.snapshot,
             entries: work.entries,
             proposals: work.proposals,
@@ -249,18 +237,8 @@ impl Group {
         }
         self.applier.has_tried_engine = !is_foreign;
         self.applier.is_database |= results.is_database;
-        if results.has_checked {
-            self.applier.digest_times = [
-                self.applier.digest_times[1],
-                shared.now - self.applier.started_at,
-            ];
-            self.applier.checked_at = shared.now;
-        }
-        for digest in results.digests {
-            self.applier.compared_at = Some(shared.now);
-            self.driver.record_digest(digest);
-            self.reports.changes += 1;
-        }
+        self.record_digests(shared, &mut results, self.applier.started_at);
+        self.record_reply_bytes(shared, results.reply_bytes);
         let (index, is_trusted) = (results.state.applied.index, self.is_state_trusted());
         for (key, result) in results.responses {
             match is_trusted || !self.requests.depends_on_state(key) {
@@ -282,6 +260,12 @@ impl Group {
             }
             return;
         }
+        self.applier.is_volume_low = results.free_bytes < shared.config.reserve_bytes;
+        self.applier.measured_at = shared.now;
+        for id in results.releases {
+            self.submit_release(shared, id);
+        }
+        self.requests.retry_watching();
         if let Some(reader) = results.reader {
             self.queries.reader = Some(reader);
         }
@@ -327,16 +311,6 @@ impl Group {
         }
     }
 
-    /// Counts the batches that have replaced the state. `None` if the state may be incomplete now.
-    #[cfg(feature = "tokio")]
-    pub(in crate::host) fn loads(&self) -> Option<u64> {
-        let applier = &self.applier;
-        let is_whole =
-            !applier.is_loading && applier.failure.is_none() && self.meta.removal.is_none();
-        // The replica's ID tells it from one that was removed in the meantime.
-        is_whole.then_some(self.meta.replica_id.wrapping_add(applier.loads))
-    }
-
     /// Takes the replica out of service, and schedules its rebuild.
     pub(super) fn fail(&mut self, shared: &Shared, cause: String) {
         log::error!("node {}, group {}: {cause}", shared.config.id, self.id);
@@ -345,6 +319,7 @@ impl Group {
         (applier.failure, applier.failures) =
             (Some(cause), BACKOFF_STEPS.min(applier.failures + 1));
         applier.visits.clear();
+        self.digests.next_job = None;
         self.driver.set_failed(true);
         self.requests.retry_running_requests();
     }
@@ -379,15 +354,6 @@ impl Group {
         self.wake_leader(shared);
     }
 
-    pub(super) fn propose_wanted_digest(&mut self, shared: &mut Shared) {
-        if mem::take(&mut self.applier.wants_digest)
-            && !self.requests.has_internal
-            && self.is_ready_leader()
-        {
-            self.submit(shared, Origin::Internal, Operation::Digest);
-        }
-    }
-
     /// Proposes the group's internal entries, such as digest requests. Returns when the next digest
     /// is due.
     pub(super) fn propose_maintenance(&mut self, shared: &mut Shared) -> Option<Time> {
@@ -412,17 +378,6 @@ impl Group {
             self.submit(shared, Origin::Internal, Operation::Release(release));
             return None;
         }
-        let interval = self.applier.digest_interval(shared);
-        let interval = match self.driver.latest_digest() {
-            _ if self.driver.needs_digest() => interval.min(2 * shared.election_timeout),
-            Some(digest) if digest.index > state.last_command => return None,
-            _ => interval,
-        };
-        let due_at = self.applier.compared_at.map_or(0, |at| at + interval);
-        if shared.now < due_at {
-            return Some(due_at);
-        }
-        self.submit(shared, Origin::Internal, Operation::Digest);
-        None
+        self.propose_digest(shared)
     }
 }

@@ -207,7 +207,7 @@ impl Group {
         }
         let stays_in_memory = first >= log.base().index
             && last - first <= CATCH_UP_ENTRIES as u64
-            && bytes_after(first) <= shared.catch_up_bytes();
+            && bytes_after(first) <= self.catch_up_bytes(shared);
         let index = first.max(archived);
         let prev = log.term(index).map(|term| Position { term, index });
         let segment = prev

@@ -12,10 +12,6 @@ use crate::NodeId;
 use crate::host::Shared;
 use crate::host::peers::Phase;
 
-/// How many election timeouts a node waits for silent nodes, unless its program has said that it
-/// bootstraps. Other programs may name nodes that start much later.
-const PATIENCE_TIMEOUTS: Time = 10;
-
 pub(super) struct Founding {
     created_at: Time,
     /// The latest request for a vote that arrived before the engine was opened.
@@ -65,10 +61,8 @@ impl Group {
             shared.election_timeout
         } else if named.iter().all(|node| shared.peers.is_up(*node)) {
             0
-        } else if shared.start.is_some() {
-            Time::MAX
         } else {
-            self.founding.created_at + PATIENCE_TIMEOUTS * shared.election_timeout
+            Time::MAX
         }
     }
 

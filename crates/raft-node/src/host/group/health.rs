@@ -113,9 +113,9 @@ impl Group {
         self.reports.is_disk_full = shared.is_disk_full();
         // The leader must hear that this replica has diverged before it sees the next digest.
         self.report_health(shared);
+        let is_disk_low = self.is_disk_low(shared);
         let may_serve = |node| self.reports.may_serve(shared, node);
-        self.driver
-            .check_health(shared.now, shared.is_disk_low(), may_serve);
+        self.driver.check_health(shared.now, is_disk_low, may_serve);
     }
 
     /// When a running job must next be checked for progress.
@@ -155,8 +155,8 @@ impl Group {
             health: self.health(),
             outage: self.outage().map(str::to_owned),
             has_diverged: self.meta.has_diverged,
-            applied: self.applier.state.applied.index,
-            steps: self.steps(),
+            applied: self.hashed_index(),
+            steps: self.steps() + self.hashing_steps(shared),
         };
         self.send(shared, to, GroupMessage::Replica(Box::new(report)));
     }

@@ -56,21 +56,26 @@ impl Group {
             let queued = self.queries.queued.drain(..);
             return queued.for_each(|(key, _)| self.requests.retry(key));
         };
-        if self.applier.replica.is_none() || !self.applier.is_recheck_due(shared) {
+        if self.applier.replica.is_none() || !self.is_recheck_due(shared) {
             let reads = self.driver.take_reads(self.applier.index);
             self.queue_reads(shared, reads);
         }
+        // A query sees at least this entry. One who waits for a change must not skip a later one.
+        let index = self.applier.state.applied.index;
         while self.queries.running < shared.config.workers
             && let Some((key, query)) = self.queries.queued.pop_front()
         {
             match query {
-                None => self.answer_read(shared, key, Ok(Vec::new())),
+                None => self.answer_read(shared, key, Ok(Response::new(index, Vec::new().into()))),
                 Some(query) if self.requests.is_querying(key) => {
                     (self.queries.running, self.queries.active_at) =
                         (self.queries.running + 1, shared.now);
                     let reader = reader.clone();
                     let context = self.applier.state.context();
-                    let answer = move || GroupJob::Answered(key, reader(&query, &context));
+                    let answer = move || {
+                        let result = reader(&query, &context);
+                        GroupJob::Answered(key, result.map(|it| Response::new(index, it.into())))
+                    };
                     shared.spawn_for(JobKind::StateMachine, self.id, answer);
                 }
                 Some(_) => {}
@@ -82,23 +87,18 @@ impl Group {
         &mut self,
         shared: &mut Shared,
         key: u64,
-        result: Result<Vec<u8>, Error>,
+        result: Result<Response, Error>,
     ) {
         self.queries.running -= 1;
         (self.queries.active_at, shared.job_ended_at) = (shared.now, shared.now);
         self.answer_read(shared, key, result);
     }
 
-    fn answer_read(&mut self, shared: &mut Shared, key: u64, result: Result<Vec<u8>, Error>) {
+    fn answer_read(&mut self, shared: &mut Shared, key: u64, result: Result<Response, Error>) {
         let is_trusted = self.is_state_trusted() && self.applier.failure.is_none();
         if !is_trusted && self.requests.depends_on_state(key) {
             return self.requests.retry(key);
         }
-        let index = self.applier.state.applied.index;
-        self.complete(
-            shared,
-            key,
-            result.map(|bytes| Response::new(index, bytes.into())),
-        );
+        self.complete(shared, key, result);
     }
 }

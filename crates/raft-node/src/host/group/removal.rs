@@ -132,9 +132,11 @@ impl Group {
     pub(super) fn destroy(&mut self, shared: &mut Shared) -> Option<Time> {
         let retry_at = self.applier.retry_at.filter(|at| *at > shared.now);
         self.queries.reader = None;
+        self.digests.next_job = None;
         let is_unused = self.end_transfers(shared)
             && self.unstored == 0
             && self.queries.running == 0
+            && !self.is_hashing()
             && !self.snapshots.is_busy
             && !self.snapshots.is_cleaning
             && retry_at.is_none();

@@ -28,6 +28,8 @@ pub(in crate::host) enum Origin {
     Peer(NodeId, ForwardId),
     /// A request that the group has made itself. There is at most one at a time.
     Internal,
+    /// A release of cached replies, which the group has made itself.
+    Release,
 }
 
 #[derive(PartialEq, Eq)]
@@ -39,6 +41,8 @@ enum State {
     Running,
     /// The query is queued for the concurrent reader, or running there.
     Querying,
+    /// The request waits for the next batch, and succeeds at its deadline too.
+    Watching,
     /// The request was forwarded to the given node, which will answer unless the link to that node
     /// is reset.
     Forwarded(NodeId),
@@ -74,11 +78,7 @@ impl Pending {
     /// Whether this query may be what has stopped the replica. It is tried on one other replica at
     /// most, so that it cannot stop them all.
     fn is_suspect_query(&self) -> bool {
-        self.stuck_until.is_some()
-            && matches!(
-                self.operation,
-                Operation::Query(_) | Operation::QueryStale(_)
-            )
+        self.stuck_until.is_some() && self.operation.is_query()
     }
 
     /// Sets the deadline if `progress` has changed since the last attempt.
@@ -121,6 +121,7 @@ pub(super) enum Attempt {
     /// The request succeeds once a quorum confirms this leader.
     Confirm,
     Forward,
+    Watch,
     Wait(String),
     Done(Result<Response, Error>),
 }
@@ -146,6 +147,7 @@ pub(super) struct Requests {
     /// forwarded.
     conditions: Option<Conditions>,
     pub(super) has_internal: bool,
+    has_watchers: bool,
     pub(super) sweep_at: Option<Time>,
 }
 
@@ -158,6 +160,7 @@ impl Requests {
             queued: Vec::new(),
             conditions: None,
             has_internal: false,
+            has_watchers: false,
             sweep_at: None,
         }
     }
@@ -182,6 +185,17 @@ impl Requests {
             .entry(key)
             .and_modify(|request| request.has_failed_locally = true);
         self.retry(key);
+    }
+
+    pub(super) fn retry_watching(&mut self) {
+        if mem::take(&mut self.has_watchers) {
+            self.retry_all(|state| *state == State::Watching);
+        }
+    }
+
+    /// The ID that releases the replies to all commands that were submitted on this node so far.
+    pub(super) fn release_of_all(&self) -> CommandId {
+        CommandId::release(self.session, self.last_key + 1)
     }
 
     pub(super) fn retry_running_requests(&mut self) {
@@ -214,12 +228,11 @@ impl Requests {
 
     /// Whether the request's result would be wrong if the state were.
     pub(super) fn depends_on_state(&self, key: u64) -> bool {
-        use Operation::{Barrier, Propose, Query, QueryStale, ReadIndex, Visit};
+        use Operation::{Barrier, Propose, ReadIndex, Visit};
         let operation = self.pending.get(&key).map(|it| &it.operation);
-        matches!(
-            operation,
-            Some(Propose(_) | Query(_) | QueryStale(_) | ReadIndex | Barrier | Visit(_))
-        )
+        operation.is_some_and(|it| {
+            it.is_query() || matches!(it, Propose(_) | ReadIndex | Barrier | Visit(_))
+        })
     }
 
     pub(super) fn is_querying(&self, key: u64) -> bool {
@@ -279,12 +292,19 @@ impl Group {
             .sweep_at
             .get_or_insert_with(|| shared.now + shared.heartbeat_interval());
         requests.queued.push(requests.last_key);
-        let timeout = match origin {
+        let is_remote = matches!(
+            origin,
             Origin::Local {
-                is_remote: true, ..
-            } if !matches!(operation, Operation::Change(_)) => {
-                shared.request_timeout.min(2 * shared.election_timeout)
+                is_remote: true,
+                ..
             }
+        );
+        let timeout = match operation {
+            Operation::AwaitChange { micros, .. } => shared.request_timeout.min(micros),
+            Operation::Change(_) | Operation::Transfer(_) | Operation::Snapshot => {
+                shared.request_timeout
+            }
+            _ if is_remote => shared.request_timeout.min(2 * shared.election_timeout),
             _ => shared.request_timeout,
         };
         let request = Pending {
@@ -318,6 +338,12 @@ impl Group {
         if request.attempts > 0 && request.operation.is_write() {
             result = result.map_err(Error::into_unknown);
         }
+        if let (Operation::Propose(Proposal { id: Some(id), .. }), Ok(response)) =
+            (&request.operation, &result)
+            && id.session == self.requests.session
+        {
+            self.replies.delivered_bytes += response.bytes.len();
+        }
         if matches!(request.origin, Origin::Local { .. }) {
             shared.metrics.count_request(&request.operation, &result);
         }
@@ -340,6 +366,7 @@ impl Group {
                 self.send(shared, node, GroupMessage::Answer(id, Box::new(result)));
             }
             Origin::Internal => self.requests.has_internal = false,
+            Origin::Release => self.replies.open_releases -= 1,
         }
     }
 
@@ -461,21 +488,23 @@ impl Group {
                     continue;
                 }
                 _ if shared.now < request.deadline => continue,
+                State::Watching => {
+                    expired.push((*key, Ok(Response::default())));
+                    continue;
+                }
                 State::Running => "no quorum has answered in time",
                 State::Querying => "the query has not returned in time",
                 State::Waiting(cause) => cause,
                 State::Queued | State::Forwarded(_) => continue,
             };
-            expired.push(match request.is_suspect_query() {
-                true => (
-                    *key,
-                    Error::Failed(format!("the query has not returned: {STUCK}")),
-                ),
-                false => (*key, Error::Unavailable(cause.to_owned())),
-            });
+            let error = match request.is_suspect_query() {
+                true => Error::Failed(format!("the query has not returned: {STUCK}")),
+                false => Error::Unavailable(cause.to_owned()),
+            };
+            expired.push((*key, Err(error)));
         }
-        for (key, error) in expired {
-            self.complete(shared, key, Err(error));
+        for (key, result) in expired {
+            self.complete(shared, key, result);
         }
         self.requests
             .retry_all(|state| matches!(state, State::Waiting(_)));
@@ -498,6 +527,10 @@ impl Group {
                 State::Running
             }
             (Attempt::Confirm, _) => State::Waiting(self.describe_wait(shared)),
+            (Attempt::Watch, _) => {
+                self.requests.has_watchers = true;
+                State::Watching
+            }
             (Attempt::Wait(cause), _) => State::Waiting(cause),
             // Do not forward a request that a peer has already forwarded, because that could create
             // a forwarding loop.
@@ -553,6 +586,11 @@ impl Group {
                 committed_before: commit,
             });
         }
+        if let Operation::QueryLeased(query) = &mut request.operation
+            && !self.has_leases(shared)
+        {
+            request.operation = Operation::Query(mem::take(query));
+        }
         match &request.operation {
             Operation::Change(_) | Operation::Transfer(_) if request.attempts >= LEADERS_MAX => {
                 return Attempt::Done(Err(Error::Unavailable(
@@ -560,7 +598,7 @@ impl Group {
                 )));
             }
             Operation::Transfer(to)
-                if *to == shared.config.id && (!is_serving || shared.is_disk_low()) =>
+                if *to == shared.config.id && (!is_serving || self.is_disk_low(shared)) =>
             {
                 return Attempt::Done(Err(Error::Refused(format!(
                     "node {to} cannot lead: {}",
@@ -573,6 +611,17 @@ impl Group {
                 return Attempt::Done(Ok(Response::default()));
             }
             Operation::Status => return self.attempt_status(shared, request.origin),
+            Operation::LocalStatus => return self.respond_with_status(shared),
+            Operation::AwaitChange { after, .. } if self.applier.state.applied.index > *after => {
+                return Attempt::Done(Ok(Response::default()));
+            }
+            Operation::AwaitChange { .. } => {
+                // Such a replica sees no change, so its caller soon asks the leader again.
+                if !is_serving {
+                    request.deadline = shared.now;
+                }
+                return Attempt::Watch;
+            }
             Operation::Visit(visit)
                 if is_serving && !is_tied && self.applier.state.applied.index >= visit.index =>
             {
@@ -583,20 +632,27 @@ impl Group {
             }
             Operation::Propose(_)
             | Operation::Query(_)
+            | Operation::QueryLeased(_)
             | Operation::ReadIndex
             | Operation::Barrier
                 if self.is_likely_duplicate_group() =>
             {
                 return Attempt::Wait(self.describe_wait(shared));
             }
-            Operation::Propose(_) | Operation::Query(_) | Operation::QueryStale(_)
-                if is_tied && self.driver.is_leader() =>
+            operation
+                if is_tied
+                    && self.driver.is_leader()
+                    && (operation.is_query() || matches!(operation, Operation::Propose(_))) =>
             {
                 return Attempt::Wait(TIED.to_owned());
             }
             Operation::Query(query) if may_read && is_confirmed => {
                 self.driver
                     .read((key, Some(query.clone())), ReadMode::Quorum);
+            }
+            Operation::QueryLeased(query) if may_read && self.driver.is_leader() => {
+                self.driver
+                    .read((key, Some(query.clone())), ReadMode::Lease);
             }
             Operation::ReadIndex | Operation::Barrier if may_read && !is_confirmed => {
                 let cause = "too few members of this version can confirm this replica's state: \
@@ -639,6 +695,15 @@ impl Group {
             _ => return self.attempt_log_entry(shared, key, request),
         }
         Attempt::Running
+    }
+
+    /// Whether all voters have promised what a lease needs. A node that has not may also be of a
+    /// release that cannot decode such a query.
+    fn has_leases(&self, shared: &Shared) -> bool {
+        let members = self.driver.raft().log().membership();
+        let voters = members.voters.iter().chain(&members.outgoing).copied();
+        let mut nodes = voters.chain(self.driver.raft().leader());
+        shared.config.lease_reads && nodes.all(|node| shared.peers.respects_leases(node))
     }
 
     /// Declares this replica right, and then makes it the leader, whose word its opponents accept.

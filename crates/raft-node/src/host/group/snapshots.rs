@@ -7,10 +7,10 @@ use std::sync::Arc;
 use raft_log::snapshot_files::SnapshotFile;
 use raft_log::{Index, Position, Snapshot, Time};
 
-use super::Group;
 use super::archive::Segment;
 use super::health::SAVE_TIMEOUTS;
 use super::requests::{Attempt, Origin, Pending};
+use super::{ENTRY_OVERHEAD_BYTES, Group};
 use crate::Error;
 use crate::backup::PinnedSnapshot;
 use crate::host::job::{GroupJob, JobKind};
@@ -23,6 +23,10 @@ use crate::replica::{Results, Save, Saved, manifest_snapshot_file};
 const BACKOFF_STEPS: u32 = 5;
 /// The minimum amount of garbage that justifies a snapshot to reclaim it.
 const RECLAIM_BYTES_MIN: u64 = 1 << 20;
+/// The number of entries after the last command, such as ticks, that justifies a compaction.
+const IDLE_ENTRIES_MIN: u64 = 64;
+/// What stays in memory of a log of such entries.
+const IDLE_CATCH_UP_BYTES: u64 = 256;
 
 /// A new snapshot that does not replace the log until a quorum has verified its state. If an
 /// incorrect snapshot replaced the log, the correct state could no longer be rebuilt, and copies of
@@ -64,8 +68,8 @@ pub(super) struct Snapshots {
     /// Whether the snapshot and the log are much larger than the state.
     has_garbage: bool,
     has_freed_space: bool,
-    /// The size of the latest snapshot that this replica has written.
-    bytes: u64,
+    /// Whether the latest snapshot was begun because the log has grown without commands.
+    is_idle: bool,
     /// The size of the state, if a digest or a snapshot has measured it.
     pub(super) state_bytes: Option<u64>,
     error: Option<String>,
@@ -118,8 +122,32 @@ impl Group {
     /// Whether the total size of all logs exceeds `factor` times the budget, and this group's log
     /// is at least of average size.
     pub(in crate::host) fn exceeds_budget(&self, shared: &Shared, factor: u64) -> bool {
-        shared.log_bytes / factor > shared.config.log_bytes
-            && self.log_bytes >= shared.log_bytes / shared.group_count
+        shared.charged_log_bytes / factor > shared.config.log_bytes
+            && self.charged_log_bytes >= shared.charged_log_bytes / shared.group_count
+    }
+
+    /// The size of the state that a compaction writes, as of the last one.
+    pub(super) fn rewritten_bytes(&self) -> u64 {
+        let file = self.snapshot_file().filter(|_| !self.applier.is_database);
+        file.map_or(0, |file| file.size())
+    }
+
+    /// Whether entries without commands take as much memory as a compaction would write.
+    fn has_idle_log(&self) -> bool {
+        let first = self.applier.state.last_command.max(self.snapshot_index());
+        let entries = self.applier.index.saturating_sub(first);
+        entries >= IDLE_ENTRIES_MIN
+            && (self.applier.is_database
+                || entries * ENTRY_OVERHEAD_BYTES >= self.rewritten_bytes() + self.log_bytes)
+    }
+
+    /// How much of a compacted log stays in memory, for followers that lag slightly.
+    pub(super) fn catch_up_bytes(&self, shared: &Shared) -> u64 {
+        let share = shared.config.log_bytes / shared.group_count;
+        match self.snapshots.is_idle {
+            true => IDLE_CATCH_UP_BYTES,
+            false => shared.config.snapshot_bytes.min(share) / 4,
+        }
     }
 
     /// Whether the log is so large that commands must wait for a compaction. Returns `false` if
@@ -183,8 +211,10 @@ impl Group {
             false => {
                 snapshots.needs_file
                     || snapshots.has_garbage
-                    || snapshots.has_freed_space && shared.is_disk_low()
-                    || self.log_bytes >= shared.config.snapshot_bytes.max(snapshots.bytes)
+                    || snapshots.has_freed_space && self.is_disk_low(shared)
+                    || self.log_bytes >= shared.config.snapshot_bytes
+                        && self.log_bytes >= self.rewritten_bytes()
+                    || self.has_idle_log()
             }
         };
         let is_possible = (is_urgent || is_wanted)
@@ -236,6 +266,7 @@ impl Group {
 
     pub(super) fn begin_snapshot(&mut self, shared: &mut Shared, index: Index) -> Save {
         let is_first = self.snapshot_index() == 0;
+        self.snapshots.is_idle = self.has_idle_log();
         let snapshots = &mut self.snapshots;
         (snapshots.is_busy, snapshots.has_freed_space) = (true, false);
         (snapshots.is_outdated, snapshots.has_garbage) = (false, false);
@@ -251,6 +282,7 @@ impl Group {
             // A reload holds up requests, so it is not repeated for each compaction.
             may_reload: !snapshots.has_direct_readers
                 && (is_first || snapshots.is_backup || shared.is_stopping),
+            reserve_bytes: shared.config.reserve_bytes,
             activity: shared.snapshot_slots.occupy(self.id),
         }
     }
@@ -354,7 +386,15 @@ impl Group {
             return None;
         }
         let is_verified = self.meta.verified.map_or(0, |digest| digest.index) >= candidate.needed;
+        // An engine's checkpoint is never copied to others, and a log cannot rebuild an engine. A
+        // file that nobody waits for is not worth a slow digest: followers get it only once a
+        // periodic one has verified it.
+        let needs_proof = !candidate.data.is_empty()
+            && (self.snapshots.needs_file
+                || candidate.has_requested
+                || self.digests.is_affordable(shared));
         if is_verified
+            || !needs_proof
             || shared.is_stopping
             || self.meta.has_diverged
             || shared.now >= candidate.adopt_at
@@ -381,7 +421,6 @@ impl Group {
             ..
         } = candidate;
         let (snapshots, file) = (&mut self.snapshots, manifest_snapshot_file(&data));
-        snapshots.bytes = file.map_or(0, |file| file.size());
         snapshots.has_garbage &= last.index < self.applier.state.last_command;
         if let Some(file) = file {
             (snapshots.needs_file, snapshots.has_written) = (snapshots.needs_backup, true);
@@ -402,8 +441,9 @@ impl Group {
         if last.index == self.snapshot_index() {
             return self.driver.raft_mut().replace_snapshot(shared.now, data);
         }
+        let catch_up_bytes = self.catch_up_bytes(shared);
         self.driver
-            .compact(shared.now, last, data, shared.catch_up_bytes())
+            .compact(shared.now, last, data, catch_up_bytes)
             .expect("a manifest of one file is short");
         self.extend_archive(segment);
     }

@@ -99,6 +99,10 @@ impl Group {
         if !self.driver.is_leader() && !is_forwarded && leader.is_some_and(can_ask) {
             return Attempt::Forward;
         }
+        self.respond_with_status(shared)
+    }
+
+    pub(super) fn respond_with_status(&self, shared: &Shared) -> Attempt {
         let status = self.status(shared);
         let bytes = codec::with_cached(|it| codec::encode(it, &status)).map_err(Error::Failed);
         Attempt::Done(bytes.map(|bytes| Response::new(status.applied, bytes.into())))

@@ -107,7 +107,9 @@ impl Group {
         });
         let limit = shared.now + shared.request_timeout / 2;
         // Restart the timeout while the state machine is still loading or hashing the state.
-        if self.driver.latest_digest().is_none() && self.applier.replica.is_none() {
+        if self.is_hashing()
+            || self.driver.latest_digest().is_none() && self.applier.replica.is_none()
+        {
             self.snapshots.withheld_until = Some(limit);
         }
         can_verify && shared.now < *self.snapshots.withheld_until.get_or_insert(limit)

@@ -121,9 +121,9 @@ impl Group {
         let first = self.evidence_index(request);
         let own = self.driver.latest_digest().map(|it| it.index);
         let own = own.filter(|index| *index >= first);
-        self.applier.wants_digest |= own.is_none();
+        self.digests.is_wanted |= own.is_none();
         let mut steps = match own {
-            None if self.driver.is_serving() => self.applier.activity.steps(),
+            None if self.driver.is_serving() => self.steps() + self.hashing_steps(shared),
             _ => 0,
         };
         for &node in nodes {

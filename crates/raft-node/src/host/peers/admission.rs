@@ -74,6 +74,7 @@ impl Peers {
             protocol: PROTOCOL,
             cluster_id: self.cluster_id(),
             has_quorum: self.has_quorum,
+            lease_timeout: if self.grants_leases { self.timeout } else { 0 },
         }
     }
 
@@ -163,7 +164,7 @@ impl Peers {
         match (self.cluster_id(), theirs) {
             (Some(own), Some(theirs)) if own == theirs => false,
             (Some(own), Some(theirs)) if own.is_final() || theirs.is_final() => true,
-            (Some(_), Some(_)) => self.is_strict && !self.is_known(from),
+            (Some(_), Some(_)) => !self.is_known(from),
             (None, Some(theirs)) => {
                 theirs.is_final() && self.phase == Phase::Member && !self.is_known(from)
             }
@@ -181,8 +182,8 @@ impl Peers {
         if theirs == Some(own) || self.is_known(from) {
             return true;
         }
-        // Nobody has decided to found this cluster, so it may be what a wiped node has made of
-        // `create_group`. It is trusted only if it has other nodes, and does not count on `from`.
+        // Nobody has decided to found this cluster, so a wiped node of an earlier release may have
+        // done that. It is trusted only if it has other nodes, and does not count on `from`.
         let is_member = self.peers.get(&from).is_some_and(|peer| peer.is_member);
         own.source == IdSource::Leader && (self.is_alone() || is_member)
     }
@@ -228,6 +229,7 @@ impl Peers {
             return;
         };
         peer.release = Some(hello.release);
+        peer.lease_timeout = standing.lease_timeout;
         // Add the peer's advertised address again, because other addresses may have displaced it
         // from the list.
         if hello.address.len() <= ADDRESS_MAX {

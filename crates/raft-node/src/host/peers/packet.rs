@@ -59,6 +59,10 @@ pub(super) struct Standing {
     pub(super) protocol: u64,
     pub(super) cluster_id: Option<ClusterId>,
     pub(super) has_quorum: bool,
+    /// How long the sender withholds its vote after a leader's message, or 0. It is appended,
+    /// because 0.1.3 neither sends nor reads it.
+    #[serde(skip)]
+    pub(super) lease_timeout: u64,
 }
 
 /// Why a packet is dropped unread.
@@ -92,6 +96,7 @@ impl<'a> Packet<'a> {
     pub(super) fn encode_with(&self, standing: Standing) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(128);
         codec::append(&(self.sequence, &self.body, standing), &mut bytes);
+        codec::append(&standing.lease_timeout, &mut bytes);
         let wrapper = Packet {
             sequence: 0,
             body: Body::Fragment {
@@ -109,8 +114,9 @@ impl<'a> Packet<'a> {
         let packet = Self::from_frame(bytes).ok_or(Unreadable::Corrupt)?;
         match packet.body {
             Body::Fragment { bytes, .. } if packet.sequence == 0 => {
-                let (sequence, body, standing) =
-                    postcard::from_bytes(bytes).map_err(|_| Unreadable::Corrupt)?;
+                let ((sequence, body, mut standing), rest): ((_, _, Standing), _) =
+                    postcard::take_from_bytes(bytes).map_err(|_| Unreadable::Corrupt)?;
+                standing.lease_timeout = postcard::from_bytes(rest).unwrap_or(0);
                 let heartbeat = Self {
                     sequence,
                     body,

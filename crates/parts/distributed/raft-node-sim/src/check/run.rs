@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use raft_node::disk::Disk;
-use raft_node::host::{Done, Host, Job, Request, Response};
+use raft_node::host::{Done, Host, Job, Request, Response, Start};
 use raft_node::{Config, Error, GroupId, Health, NodeError, NodeId, backup};
 
-use super::{Check, Program, Random, Start};
+use super::{Check, Open, Program, Random};
 use crate::Mistake;
 use crate::cluster::{Application, Cluster, MS, SECOND};
 use crate::sandbox::Sandbox;
@@ -23,13 +23,19 @@ const QUERIES: usize = 8;
 pub(super) type Step<T = ()> = Result<T, String>;
 
 pub(super) struct Replicas {
-    start: Arc<Start>,
+    start: Arc<Open>,
     sandbox: Arc<Sandbox>,
 }
 
 impl Application for Replicas {
-    fn start(&self, config: Config, disk: Arc<dyn Disk>, seed: u64) -> Result<Host, NodeError> {
-        (self.start)(self.sandbox.path(), config, disk, seed)
+    fn start(
+        &self,
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+    ) -> Result<Host, NodeError> {
+        (self.start)(self.sandbox.path(), start, config, disk, seed)
     }
 
     fn run(&self, job: Job) -> (Done, u64) {

@@ -1,6 +1,7 @@
 //! The state machine that wrote the groups: a table of texts in SQLite, with a file for each group.
 //!
-//! The low bits of a group's ID choose the optional methods of `StateMachine` that it uses.
+//! The low bits of a group's ID choose the optional methods of `StateMachine` that it uses. It
+//! now commits each batch, as the upgrade steps say for an engine that had `persist`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -8,11 +9,14 @@ use std::io::{self, Error};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use raft_node::{Context, GroupId, SaveFn, SnapshotReader, SnapshotWriter, StateMachine};
-use rusqlite::{Connection, OptionalExtension, params};
+use raft_node::{
+    Batch, CheckpointRecords, Context, GroupId, SaveFn, SnapshotReader, SnapshotWriter,
+    StateMachine,
+};
+use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize};
 
-/// `persist` and `checkpoint`.
+/// The group has stored the checkpoints of `persist`.
 pub(super) const PERSISTS: GroupId = 1;
 /// A stored `digest`, and `save_in_background`.
 pub(super) const SUMS: GroupId = 2;
@@ -91,13 +95,11 @@ impl Table {
             "PRAGMA synchronous = OFF; PRAGMA journal_mode = WAL;
              CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, value TEXT NOT NULL);
              CREATE TABLE IF NOT EXISTS meta
-                 (id INTEGER PRIMARY KEY, checkpoint BLOB, sum INTEGER);",
+                 (id INTEGER PRIMARY KEY, checkpoint BLOB, sum INTEGER);
+             CREATE TABLE IF NOT EXISTS records (key INTEGER PRIMARY KEY, value BLOB);",
         ))?;
         let sum = db.query_row("SELECT sum FROM meta", [], |row| row.get(0));
         let sum = sql(sum.optional())?.map_or(0, i64::cast_unsigned);
-        if group & PERSISTS != 0 {
-            sql(db.execute_batch("BEGIN"))?;
-        }
         Ok(Self {
             db,
             path,
@@ -244,19 +246,32 @@ impl StateMachine for Table {
         Ok(Some(Box::new(move |output| save_rows(&reader, output))))
     }
 
-    fn persist(&mut self, checkpoint: &[u8]) -> io::Result<bool> {
-        if !self.uses(PERSISTS) {
-            return Ok(false);
+    fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
+        sql(self.db.execute_batch("BEGIN"))?;
+        for record in batch.apply(|command, context| self.apply(command, context))? {
+            sql(self
+                .db
+                .execute("REPLACE INTO records VALUES (?, ?)", record))?;
         }
-        let meta = params![checkpoint, self.sum.cast_signed()];
-        sql(self.db.execute("REPLACE INTO meta VALUES (0, ?, ?)", meta))?;
-        sql(self.db.execute_batch("COMMIT; BEGIN"))?;
-        Ok(true)
+        let sum = [self.sum.cast_signed()];
+        sql(self
+            .db
+            .execute("REPLACE INTO meta VALUES (0, NULL, ?)", sum))?;
+        sql(self.db.execute_batch("COMMIT"))
     }
 
-    fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        let select = "SELECT checkpoint FROM meta";
-        sql(self.db.query_row(select, [], |row| row.get(0)).optional())
+    fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
+        let select = "SELECT key, value FROM records
+             UNION ALL SELECT 65535, checkpoint FROM meta WHERE checkpoint IS NOT NULL";
+        let mut select = sql(self.db.prepare(select))?;
+        let records = select.query_map([], |row| Ok((row.get(0)?, row.get(1)?)));
+        sql(sql(records)?.collect())
+    }
+
+    fn open_scratch(&self) -> io::Result<Option<Self>> {
+        let directory = self.path.with_extension("scratch");
+        fs::create_dir_all(&directory)?;
+        Self::open(&directory, self.group).map(Some)
     }
 }
 

@@ -205,13 +205,12 @@ impl Consensus {
         let log = self.raft.log();
         let snapshot = log.snapshot().clone();
         let first = log.base().index + 1;
-        // Restart Raft with the same term, vote and log, so that it applies all entries after the
-        // snapshot again.
+        // Restart Raft with the same term, vote and log, so that it restores the snapshot and
+        // applies all later entries again.
         let state = PersistentState {
             hard_state: self.raft.hard_state(),
             entries: Vec::from_iter(log.slice(first, log.last().index, u64::MAX)),
-            applied: snapshot.last().index,
-            snapshot: snapshot.clone(),
+            snapshot,
             ..PersistentState::joining()
         };
         self.raft = Raft::new(self.options, &state, now)?;
@@ -222,10 +221,6 @@ impl Consensus {
         self.ran_to = Pos::default();
         self.incarnation += 1;
         self.commands.push(Command::Halt);
-        if !snapshot.data().is_empty() {
-            self.commands
-                .push(Command::RestoreSnapshot(Arc::clone(snapshot.data())));
-        }
         Ok(())
     }
 
@@ -261,7 +256,7 @@ impl Consensus {
                         }
                     }
                     Action::Restore(snapshot) => {
-                        // The leader has compacted entries that this follower lacks.
+                        // It is the leader's snapshot, or after a reset this host's own.
                         let vm_snapshot = Arc::clone(snapshot.data());
                         self.commands.push(Command::RestoreSnapshot(vm_snapshot));
                         self.raft.applied(now, snapshot.last().index);

@@ -1,0 +1,34 @@
+//! Waits until the answer to a query meets a condition, without polling.
+
+use std::time::{Duration, Instant};
+
+use crate::config::capped_micros;
+use crate::host::Response;
+use crate::host::request::Operation;
+use crate::{Error, StateMachine};
+
+/// Repeats `query` after each change. A change names the entry that the last answer has seen, so
+/// none is missed between the two requests.
+pub(crate) async fn wait_for<M: StateMachine, F: Future<Output = Result<Response, Error>>>(
+    query: Operation,
+    timeout: Duration,
+    mut is_wanted: impl FnMut(&M::Answer) -> bool,
+    submit: impl Fn(Operation) -> F,
+) -> Result<Option<M::Answer>, Error> {
+    let started = Instant::now();
+    loop {
+        let response = submit(query.clone()).await?;
+        if let Some(answer) = Some(response.value()?).filter(&mut is_wanted) {
+            return Ok(Some(answer));
+        }
+        let remaining = timeout.saturating_sub(started.elapsed());
+        if remaining.is_zero() {
+            return Ok(None);
+        }
+        let change = Operation::AwaitChange {
+            after: response.index,
+            micros: capped_micros(remaining),
+        };
+        submit(change).await?;
+    }
+}
