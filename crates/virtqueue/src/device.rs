@@ -53,7 +53,9 @@ pub struct DeviceQueue<R> {
     pub(crate) is_polled: bool,
     /// Whether the last round may have left requests for which the driver will not kick.
     pub(crate) is_left_behind: bool,
-    /// The count of popped chains when kicks were last enabled, if this queue has done that.
+    /// The highest count of popped chains that a transport has [observed](crate::serving::observe).
+    pub(crate) most_chains: u64,
+    /// The count of popped chains when a caller last enabled kicks, if one has done that.
     kicks_enabled_at: Option<u64>,
     /// This is `None` before the first round, and during each.
     pub(crate) serving: Option<Box<Serving>>,
@@ -64,6 +66,49 @@ pub struct DeviceQueue<R> {
 pub(crate) enum DeviceSide<R> {
     Split(SplitDevice<R>),
     Packed(PackedDevice<R>),
+}
+
+/// The steps of a pop in one layout. With them, a chain that is completed at once needs no record.
+pub(crate) trait Side<R: Ring> {
+    /// Returns `side`, which must have this layout.
+    fn of(side: &mut DeviceSide<R>) -> &mut Self;
+
+    /// Returns whether each popped chain has been completed.
+    fn is_idle(&self) -> bool;
+
+    /// Reads the next chain, and leaves it in the ring.
+    fn peek(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError>;
+
+    /// Pops the chain that has just been peeked. It must not collide with those in flight.
+    fn pop_peeked(&mut self, head: &Head);
+
+    /// Pops and completes the chain that has just been peeked in an idle queue.
+    fn pass(&mut self, head: &Head, written: u32) -> Result<(), Fault>;
+
+    /// Returns whether the driver has added nothing after the popped chains.
+    fn is_empty(&self) -> Result<bool, Fault>;
+
+    fn kicks_enabled(&self) -> bool;
+
+    fn disable_kicks(&mut self) -> Result<(), Fault>;
+
+    /// Enables kicks, without the fence that must follow.
+    fn request_kicks(&mut self) -> Result<(), Fault>;
+
+    fn flush(&mut self) -> Result<Notify, Fault>;
+
+    fn ring(&self) -> &R;
+
+    /// The decisions about kicks and about the interrupt each need a fence, so they share one.
+    #[inline(always)]
+    fn publish_with_kicks(&mut self) -> Result<Notify, Fault> {
+        self.request_kicks()?;
+        let notify = self.flush()?;
+        if notify == Notify::Idle {
+            self.ring().fence()?;
+        }
+        Ok(notify)
+    }
 }
 
 /// A popped chain. It must be returned with [`DeviceQueue::complete`] or [`DeviceQueue::put_back`].
@@ -210,6 +255,7 @@ impl<R: Ring> DeviceQueue<R> {
             is_ordered: config.config().features.in_order,
             is_polled: false,
             is_left_behind: false,
+            most_chains: 0,
             kicks_enabled_at: None,
             serving: None,
             journal: None,
@@ -407,7 +453,6 @@ impl<R: Ring> DeviceQueue<R> {
     /// Fails if the ring is inaccessible.
     #[inline(always)]
     pub fn disable_kicks(&mut self) -> Result<(), Fault> {
-        self.counters_mut().kicks_disabled += 1;
         match &mut self.side {
             DeviceSide::Split(side) => side.disable_kicks(),
             DeviceSide::Packed(side) => side.disable_kicks(),
@@ -528,16 +573,12 @@ impl<R: Ring> DeviceQueue<R> {
     /// the error and returns `true`. The next pop then reads that chain again.
     #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
     pub(crate) fn undo_table_fault_if(&mut self, can_retry: impl FnOnce() -> bool) -> bool {
-        let head = match self.broken {
+        match self.broken {
             Some(QueueError::Chain {
-                head,
                 source: ChainError::Fault(Fault::Table { .. }),
-            }) if can_retry() => head,
+                ..
+            }) if can_retry() => {}
             _ => return false,
-        };
-        // A packed queue records a chain only after it has read all of it.
-        if let DeviceSide::Split(side) = &mut self.side {
-            side.in_flight[usize::from(head)] = false;
         }
         self.counters_mut().errors -= 1;
         self.broken = None;

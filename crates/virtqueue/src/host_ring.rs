@@ -323,7 +323,8 @@ impl<A: AtomicInteger> AtomicSlice<A> {
     /// Returns two consecutive elements with a single bounds check.
     #[inline(always)]
     fn pair_at(&self, area: Area, index: usize) -> Result<&[A; 2], Fault> {
-        let words = self.words().get(index..).and_then(<[A]>::first_chunk);
+        let words = self.words().get(index..index.wrapping_add(2));
+        let words = words.and_then(<[A]>::first_chunk);
         words.ok_or(Fault::Ring { area, index })
     }
 

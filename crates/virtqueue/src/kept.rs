@@ -74,6 +74,9 @@ struct State {
     batches: usize,
     /// Whether requests have been returned since the transport has last published.
     is_due: bool,
+    /// Whether the last request was put back. Further ones then wait for an event or a retry, since
+    /// a wake-up would only make the device refuse them again.
+    is_refusing: bool,
     waker: Waker,
     /// Empty lists for reuse, so that a request does not allocate.
     spare_iovecs: Vec<OwnedIoVecs>,
@@ -90,6 +93,7 @@ impl Returns {
                 cancelled: 0,
                 batches: 0,
                 is_due: false,
+                is_refusing: false,
                 waker,
                 spare_iovecs: Vec::new(),
             }),
@@ -114,11 +118,22 @@ impl Returns {
         !self.state.lock().returned.is_empty()
     }
 
+    pub(crate) fn is_refusing(&self) -> bool {
+        self.state.lock().is_refusing
+    }
+
+    /// Makes the next request wake the transport even if it is put back. Each step of a drain needs
+    /// that.
+    pub(crate) fn await_next_return(&self) {
+        self.state.lock().is_refusing = false;
+    }
+
     /// Cancels the requests that the device holds, and forgets those that it has returned.
     pub(crate) fn cancel(&self) {
         let state = &mut *self.state.lock();
         self.generation.fetch_add(1, Ordering::Relaxed);
         state.returned.clear();
+        state.is_refusing = false;
         state.cancelled += mem::take(&mut state.held);
     }
 
@@ -349,8 +364,8 @@ impl<M: RequestMemory> KeptRequest<M> {
     }
 
     /// Returns a request that the device has not used, such as a receive buffer. The device gets it
-    /// again. If the queue stops after a later request has been completed, the driver gets it back
-    /// empty instead.
+    /// again with the next event or [retry](crate::Runner::schedule_retry). If the queue stops
+    /// after a later request has been completed, the driver gets it back empty instead.
     pub fn put_back(mut self) {
         self.fate = Fate::PutBack;
     }
@@ -398,11 +413,14 @@ impl<M: RequestMemory> Drop for KeptRequest<M> {
         state.spare_iovecs.push(mem::take(&mut self.iovecs));
         if self.is_cancelled() {
             state.cancelled -= 1;
+            state.is_due = true;
         } else {
             state.held -= 1;
             state.returned.push((self.slot, self.fate));
+            let is_put_back = matches!(self.fate, Fate::PutBack);
+            let was_refusing = mem::replace(&mut state.is_refusing, is_put_back);
+            state.is_due |= !(is_put_back && was_refusing);
         }
-        state.is_due = true;
         unlock_and_wake(state);
     }
 }

@@ -23,6 +23,7 @@ mod queue_set;
 pub mod recovery;
 mod request;
 mod request_memory;
+mod retries;
 pub mod ring;
 mod round;
 mod runner;

@@ -4,7 +4,9 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use crate::chain::{Appender, Chain, ChainError};
 use crate::descriptor::{INDIRECT, NEXT, PackedDescriptor, WRITE, used_flags};
-use crate::device::{DeviceCounters, Head, PUT_BACK_ORDER_MESSAGE, QueueError, UsedError};
+use crate::device::{
+    DeviceCounters, DeviceSide, Head, PUT_BACK_ORDER_MESSAGE, QueueError, Side, UsedError,
+};
 use crate::notify::{Notify, Pending};
 use crate::packed_event::{IN_USE, PackedEvent, Position};
 use crate::ring::Area;
@@ -80,46 +82,32 @@ impl<R: Ring> PackedDevice<R> {
 
     #[inline(always)]
     pub(crate) fn pop(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
-        let at = self.next_avail;
-        // The driver writes the flags last (virtio 1.3, 2.8.21.1), so load them before the address.
-        let word = self.load(at.slot(), 1)?;
-        let without_address = PackedDescriptor::decode([0, word]);
-        if !without_address.is_available(at.wrap()) {
+        let Some(head) = self.peek(chain)? else {
             return Ok(None);
-        }
-        let address = self.load(at.slot(), 0)?;
-        let first = PackedDescriptor {
-            address,
-            ..without_address
         };
-        let walked = self.walk(first, chain);
-        let (id, slots) = walked.map_err(|source| QueueError::Chain {
-            head: at.slot(),
-            source,
-        })?;
-        self.mark_in_flight(at, id, slots)?;
-        self.counters.chains += 1;
-        Ok(Some(Head::new(
-            id,
-            at.slot(),
-            slots,
-            chain.writable_bytes(),
-        )))
+        self.check_collision(&head)?;
+        self.pop_peeked(&head);
+        Ok(Some(head))
     }
 
-    /// Marks the chain at `at` as in flight, and advances `next_avail` past it.
+    /// Checks that the chains in flight leave the slots and the id of `head` free.
     #[inline(always)]
-    fn mark_in_flight(&mut self, at: Position, id: u16, slots: u16) -> Result<(), QueueError> {
-        if slots > self.size - self.slots_in_flight {
+    fn check_collision(&self, head: &Head) -> Result<(), QueueError> {
+        if head.slots > self.size - self.slots_in_flight {
             return Err(QueueError::TooManyInFlight);
         }
-        match &mut self.in_flight[usize::from(id)] {
-            true => return Err(QueueError::HeadInFlight { head: id }),
-            in_flight => *in_flight = true,
+        if self.in_flight[usize::from(head.id)] {
+            return Err(QueueError::HeadInFlight { head: head.id });
         }
-        self.slots_in_flight += slots;
-        self.next_avail = at.advanced(slots, self.size);
         Ok(())
+    }
+
+    /// Marks the next chain as in flight, and advances `next_avail` past it.
+    #[inline(always)]
+    fn mark_in_flight(&mut self, head: &Head) {
+        self.in_flight[usize::from(head.id)] = true;
+        self.slots_in_flight += head.slots;
+        self.next_avail = self.next_avail.advanced(head.slots, self.size);
     }
 
     /// Reads the chain that starts with `first` into `chain`. Returns its buffer id and the number
@@ -190,14 +178,26 @@ impl<R: Ring> PackedDevice<R> {
         let in_flight = &mut self.in_flight[usize::from(head.id)];
         assert!(*in_flight, "a head of this queue, completed once");
         *in_flight = false;
+        if self.features.in_order {
+            assert_eq!(
+                head.position,
+                self.next_used.slot(),
+                "buffers are used in order"
+            );
+        }
+        self.add_used(head, written)?;
+        self.slots_in_flight -= head.slots;
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn add_used(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
         let at = self.next_used;
         if self.features.in_order {
-            assert_eq!(head.position, at.slot(), "buffers are used in order");
             self.merge_in_order(head, at, written)?;
         } else {
             self.write_used(at, head.id, written, head.writable)?;
         }
-        self.slots_in_flight -= head.slots;
         // A chain gets one used descriptor, but the used position skips all of its slots.
         self.next_used = at.advanced(head.slots, self.size);
         // Saturate at the ring size, which already covers every slot.
@@ -228,8 +228,7 @@ impl<R: Ring> PackedDevice<R> {
         descriptors: &[PackedDescriptor],
         chain: &mut Chain,
     ) -> Result<Head, QueueError> {
-        let at = self.next_avail;
-        let head = at.slot();
+        let head = self.next_avail.slot();
         chain.clear();
         let walked = match descriptors {
             [only] if only.flags & INDIRECT != 0 => self.walk_indirect(*only, chain),
@@ -242,13 +241,16 @@ impl<R: Ring> PackedDevice<R> {
         walked.map_err(|source| QueueError::Chain { head, source })?;
         let id = descriptors.last().map_or(0, |last| last.id);
         let slots = u16::try_from(descriptors.len()).unwrap_or(u16::MAX);
-        self.mark_in_flight(at, id, slots)?;
-        Ok(Head::new(id, head, slots, chain.writable_bytes()))
+        let head = Head::new(id, head, slots, chain.writable_bytes());
+        self.check_collision(&head)?;
+        self.mark_in_flight(&head);
+        Ok(head)
     }
 
     /// Merges in-order completions into one used descriptor that carries the last buffer's id
     /// (virtio 1.3, 2.8.8). A writable chain always gets a descriptor of its own. The specification
     /// would allow merging full ones, but DPDK's driver reads a descriptor for each receive buffer.
+    #[inline(always)]
     fn merge_in_order(&mut self, head: &Head, at: Position, written: u32) -> Result<(), Fault> {
         if head.writable == 0 {
             let at = self.pending_used.map_or(at, |pending| pending.at);
@@ -290,14 +292,6 @@ impl<R: Ring> PackedDevice<R> {
             word,
             Release,
         )
-    }
-
-    #[inline(always)]
-    pub(crate) fn flush(&mut self) -> Result<Notify, Fault> {
-        match self.publish()? {
-            true => self.decide_interrupt(self.next_used, self.unsignalled, 0),
-            false => Ok(Notify::Idle),
-        }
     }
 
     /// Decides whether to interrupt for the published slots. Unpublished slots are left to a later
@@ -371,28 +365,12 @@ impl<R: Ring> PackedDevice<R> {
         Ok(self.counters.interrupts.count(notify))
     }
 
-    pub(crate) fn disable_kicks(&mut self) -> Result<(), Fault> {
-        self.kicks_enabled = false;
-        self.write_event_suppression(PackedEvent::Disable)
-    }
-
-    pub(crate) fn request_kicks(&mut self) -> Result<(), Fault> {
-        self.kicks_enabled = true;
-        self.write_event_suppression(if self.features.event_idx && !self.is_in_use {
-            PackedEvent::Descriptor(self.next_avail)
-        } else {
-            PackedEvent::Enable
-        })
-    }
-
     pub(crate) fn pending(&self) -> Result<Pending, QueueError> {
-        let at = self.next_avail;
-        let next = PackedDescriptor::decode([0, self.load(at.slot(), 1)?]);
-        if next.is_available(at.wrap()) {
-            Ok(Pending::More)
+        Ok(if self.is_empty()? {
+            Pending::None
         } else {
-            Ok(Pending::None)
-        }
+            Pending::More
+        })
     }
 
     /// Sets or removes the mark [`IN_USE`], and asks for all kicks.
@@ -415,6 +393,105 @@ impl<R: Ring> PackedDevice<R> {
     }
 }
 
+impl<R: Ring> Side<R> for PackedDevice<R> {
+    #[inline(always)]
+    fn of(side: &mut DeviceSide<R>) -> &mut Self {
+        match side {
+            DeviceSide::Packed(side) => side,
+            DeviceSide::Split(_) => unreachable!("the queue is a packed one"),
+        }
+    }
+
+    #[inline(always)]
+    fn is_idle(&self) -> bool {
+        self.slots_in_flight == 0
+    }
+
+    #[inline(always)]
+    fn peek(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
+        let at = self.next_avail;
+        // The driver writes the flags last (virtio 1.3, 2.8.21.1), so load them before the address.
+        let word = self.load(at.slot(), 1)?;
+        let without_address = PackedDescriptor::decode([0, word]);
+        if !without_address.is_available(at.wrap()) {
+            return Ok(None);
+        }
+        let address = self.load(at.slot(), 0)?;
+        let first = PackedDescriptor {
+            address,
+            ..without_address
+        };
+        let walked = self.walk(first, chain);
+        let (id, slots) = walked.map_err(|source| QueueError::Chain {
+            head: at.slot(),
+            source,
+        })?;
+        Ok(Some(Head::new(
+            id,
+            at.slot(),
+            slots,
+            chain.writable_bytes(),
+        )))
+    }
+
+    #[inline(always)]
+    fn pop_peeked(&mut self, head: &Head) {
+        self.mark_in_flight(head);
+        self.counters.chains += 1;
+    }
+
+    #[inline(always)]
+    fn pass(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
+        self.add_used(head, written)?;
+        self.next_avail = self.next_used;
+        self.counters.chains += 1;
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn disable_kicks(&mut self) -> Result<(), Fault> {
+        self.counters.kicks_disabled += 1;
+        self.kicks_enabled = false;
+        self.write_event_suppression(PackedEvent::Disable)
+    }
+
+    #[inline(always)]
+    fn request_kicks(&mut self) -> Result<(), Fault> {
+        self.kicks_enabled = true;
+        self.write_event_suppression(if self.features.event_idx && !self.is_in_use {
+            PackedEvent::Descriptor(self.next_avail)
+        } else {
+            PackedEvent::Enable
+        })
+    }
+
+    #[inline(always)]
+    fn flush(&mut self) -> Result<Notify, Fault> {
+        match self.publish()? {
+            true => self.decide_interrupt(self.next_used, self.unsignalled, 0),
+            false => Ok(Notify::Idle),
+        }
+    }
+
+    #[inline(always)]
+    fn kicks_enabled(&self) -> bool {
+        self.kicks_enabled
+    }
+
+    #[inline(always)]
+    fn ring(&self) -> &R {
+        &self.ring
+    }
+
+    #[inline(always)]
+    fn is_empty(&self) -> Result<bool, Fault> {
+        let at = self.next_avail;
+        let next = PackedDescriptor::decode([0, self.load(at.slot(), 1)?]);
+        Ok(!next.is_available(at.wrap()))
+    }
+}
+
+#[inline(always)]
 fn flags_word_index(slot: u16) -> usize {
     2 * usize::from(slot) + 1
 }

@@ -10,16 +10,13 @@ use vm_memory::GuestMemory;
 use crate::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
 use crate::flight::Flight;
 use crate::kept::Returns;
+use crate::retries::Retries;
 use crate::serve::Turn;
 use crate::{Chain, Device, DeviceQueue, Identity, Notify, QueueError, Ring, VirtioDevice};
 
 /// The ring features that cost no device anything. `IN_ORDER` would let a slow request delay
 /// others.
 const RING_FEATURES: u64 = INDIRECT_DESC | EVENT_IDX | RING_PACKED;
-
-/// The first and the longest wait for a [retry](Runner::schedule_retry), in nanoseconds.
-const RETRY_DELAY_MIN: u64 = 1_000_000;
-const RETRY_DELAY_MAX: u64 = 1_000_000_000;
 
 /// Runs the device `D` with its backend `B` for a transport, to which it is the [`VirtioDevice`].
 ///
@@ -32,14 +29,7 @@ pub struct Runner<D, B = ()> {
     /// The device's backend.
     pub backend: B,
     lanes: Vec<Lane>,
-    retry: Option<Retry>,
-}
-
-/// The next round that the queues get without any event.
-#[derive(Clone, Copy, Debug)]
-struct Retry {
-    at: u64,
-    delay: u64,
+    retries: Retries,
 }
 
 /// What the runner knows of one queue.
@@ -76,7 +66,7 @@ impl<D: Device<B>, B> Runner<D, B> {
             device,
             backend,
             lanes: (0..identity.queues).map(lane).collect(),
-            retry: None,
+            retries: Retries::default(),
         }
     }
 
@@ -110,8 +100,7 @@ impl<D: Device<B>, B> Runner<D, B> {
         queue.attach(&lane.returns);
         let served = queue.serve(index, &mut self.device, memory, &mut self.backend, now);
         lane.has_kept |= queue.flight().is_some_and(|it| it.keeper.is_active());
-        lane.is_left_behind
-            .set(queue.is_left_behind && served.is_ok());
+        lane.is_left_behind.set(queue.is_left_behind);
         lane.is_new = false;
         lane.is_stopped = false;
         served
@@ -134,21 +123,18 @@ impl<D: Device<B>, B> Runner<D, B> {
     /// Returns the time, in nanoseconds, at which the queues need a round even without an event.
     /// That is the [device's deadline](Device::next_deadline), or the next retry.
     pub fn next_deadline(&self) -> Option<u64> {
-        let retry = self.retry.map(|retry| retry.at);
+        let retry = self.retries.next_at();
         retry.into_iter().chain(self.device.next_deadline()).min()
     }
 
     /// Plans a further round while requests wait for the device, which may become ready without
     /// telling anyone. The wait doubles from 1 ms to 1 s for as long as no request is served.
     pub fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
-        let delay = match self.retry.filter(|_| !has_progressed) {
-            Some(retry) if now < retry.at => return,
-            Some(retry) => (2 * retry.delay).min(RETRY_DELAY_MAX),
-            None => RETRY_DELAY_MIN,
-        };
-        let has_waiting = self.lanes.iter().any(|lane| lane.is_left_behind.get());
-        let at = now.saturating_add(delay);
-        self.retry = has_waiting.then_some(Retry { at, delay });
+        let has_waiting = self
+            .lanes
+            .iter()
+            .any(|lane| lane.is_left_behind.get() || lane.has_kept && lane.returns.is_refusing());
+        self.retries.schedule(now, has_progressed, has_waiting);
     }
 
     /// Returns whether the device has kept requests that the driver has not got back.
@@ -185,6 +171,7 @@ impl<D: Device<B>, B> Runner<D, B> {
             return Ok(Notify::Idle);
         };
         queue.attach(&lane.returns);
+        lane.returns.await_next_return();
         lane.is_stopped = true;
         lane.is_left_behind.set(true);
         self.device.stop_queue(index, &mut self.backend);

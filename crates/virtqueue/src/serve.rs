@@ -47,6 +47,7 @@ enum End {
 /// How far the fast path has got with a round.
 #[derive(Clone, Copy)]
 enum Stage {
+    /// Nothing has been done, or the queue has failed.
     Begun,
     /// The device has got requests, and may get more unless there is an `End`.
     HandedOut(Option<End>),
@@ -59,7 +60,7 @@ enum Stage {
 struct Rest {
     serving: Box<Serving>,
     round: Round,
-    stage: Result<Stage, QueueError>,
+    stage: Stage,
     had_kept: bool,
 }
 
@@ -108,13 +109,18 @@ impl<R: Ring> DeviceQueue<R> {
         }
         let mut round = Round::new(turn.index, turn.now, self.config().config().size);
         device.begin_round(&mut round, backend);
-        round.limit = round.limit.max(1);
+        if round.is_limited {
+            round.limit = round.limit.max(1);
+        }
+        if round.reads_tables {
+            self.treat_tables_as_readable();
+        }
         let is_plain = !had_kept && !turn.is_draining && round.timing == Timing::default();
-        let stage = match is_plain && self.can_pass_chains() {
+        let stage = match is_plain {
             true => self.run_fast_path(&mut serving, &mut round, turn, device, backend),
-            false => Ok(Stage::Begun),
+            false => Stage::Begun,
         };
-        let Ok(Stage::Done(notify)) = stage else {
+        let Stage::Done(notify) = stage else {
             let rest = Rest {
                 serving,
                 round,
@@ -127,17 +133,6 @@ impl<R: Ring> DeviceQueue<R> {
         device.end_round(&round, backend);
         self.is_left_behind = false;
         self.serving = Some(serving);
-        Ok(notify)
-    }
-
-    /// The decisions about kicks and about the interrupt each need a fence, so they share one.
-    #[inline(always)]
-    fn publish_with_kicks(&mut self) -> Result<Notify, Fault> {
-        self.request_kicks()?;
-        let notify = self.flush()?;
-        if notify == Notify::Idle {
-            self.ring().fence()?;
-        }
         Ok(notify)
     }
 
@@ -154,8 +149,7 @@ impl<R: Ring> DeviceQueue<R> {
         device: &mut D,
         backend: &mut B,
     ) -> Result<Notify, QueueError> {
-        let offered = stage
-            .and_then(|stage| self.offer(&mut serving, &mut round, turn, device, backend, stage));
+        let offered = self.offer(&mut serving, &mut round, turn, device, backend, stage);
         let mut notify = offered.unwrap_or(Notify::Idle);
         if let Err(error) = offered {
             self.fail(error);
@@ -171,6 +165,7 @@ impl<R: Ring> DeviceQueue<R> {
             notify = notify.or(self.publish_flight(flight));
         }
         self.is_left_behind |= flight.has_waiting();
+        self.is_left_behind &= self.error().is_none();
         self.serving = Some(serving);
         self.error().map_or(Ok(notify), Err)
     }
@@ -196,9 +191,6 @@ impl<R: Ring> DeviceQueue<R> {
                 self.error().map_or(Ok(()), Err)?;
                 if round.timing.checks_interrupt {
                     notify = self.needs_interrupt()?;
-                }
-                if round.reads_tables {
-                    self.treat_tables_as_readable();
                 }
                 let retries = serving.flight.begin_retries(!round.timing.skips_postponed);
                 round.limit += u32::try_from(retries).unwrap_or(0);
@@ -228,12 +220,16 @@ impl<R: Ring> DeviceQueue<R> {
                 break true;
             }
             let is_first_attempt = mem::take(&mut may_publish_early);
-            if is_first_attempt {
-                notify = notify.or(self.publish_with_kicks()?);
-            } else {
-                self.request_kicks()?;
+            self.request_kicks()?;
+            let published = match is_first_attempt {
+                true => self.flush()?,
+                false => Notify::Idle,
+            };
+            // The decisions about kicks and about the interrupt each need a fence, and share one.
+            if published == Notify::Idle {
                 self.ring().fence()?;
             }
+            notify = notify.or(published);
             if self.pending()? == Pending::None {
                 if is_first_attempt {
                     self.is_left_behind = false;
@@ -314,7 +310,7 @@ impl<R: Ring> DeviceQueue<R> {
     }
 
     #[inline(always)]
-    fn suppress_kicks(&mut self, round: &Round) -> Result<(), QueueError> {
+    fn suppress_kicks(&mut self, round: &Round) -> Result<(), Fault> {
         let may_suppress = !round.timing.leaves_kicks || self.is_polled;
         if may_suppress && self.kicks_enabled() {
             self.disable_kicks()?;

@@ -20,9 +20,8 @@ pub trait Queues {
     /// Returns the result of [`Runner::next_deadline`](crate::Runner::next_deadline).
     fn next_deadline(&self) -> Option<u64>;
 
-    /// Calls [`Runner::schedule_retry`](crate::Runner::schedule_retry). A transport without a timer
-    /// keeps the default, and depends on the device's wake-ups.
-    fn schedule_retry(&mut self, _now: u64, _has_progressed: bool) {}
+    /// Calls [`Runner::schedule_retry`](crate::Runner::schedule_retry).
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool);
 
     /// Serves queue `index` within [`observe`], and reports the result to the driver. Returns
     /// whether the queue made progress, which is `false` for a queue that is not running.
@@ -68,11 +67,13 @@ pub fn observe<R: Ring>(
     queue: &mut DeviceQueue<R>,
     serve: impl FnOnce(&mut DeviceQueue<R>) -> Result<Notify, QueueError>,
 ) -> (Result<Notify, QueueError>, bool) {
-    let before = (queue.counters().chains, queue.has_pending);
+    // A chain that was put back is no progress when it is popped again.
+    queue.most_chains = queue.most_chains.max(queue.counters().chains);
+    let had_pending = queue.has_pending;
     let served = serve(queue);
     let has_progressed = matches!(served, Ok(notify) if notify != Notify::Idle)
-        || queue.counters().chains != before.0
-        || queue.has_pending && !before.1;
+        || queue.counters().chains > queue.most_chains
+        || queue.has_pending && !had_pending;
     (served, has_progressed)
 }
 

@@ -4,12 +4,14 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use crate::chain::{Appender, Chain, ChainError};
 use crate::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
-use crate::device::{DeviceCounters, Head, PUT_BACK_ORDER_MESSAGE, QueueError, UsedError};
+use crate::device::{
+    DeviceCounters, DeviceSide, Head, PUT_BACK_ORDER_MESSAGE, QueueError, Side, UsedError,
+};
 use crate::notify::{Notify, Pending, decide_by_event_index, decide_by_flag, need_event};
 use crate::ring::Area;
 use crate::split::{
-    AVAIL_FLAGS, AVAIL_IDX, NO_INTERRUPT, NO_NOTIFY, Positions, USED_FLAGS, USED_IDX, avail_event,
-    avail_slot, used_event, used_id,
+    AVAIL_FLAGS, AVAIL_IDX, NO_INTERRUPT, NO_NOTIFY, USED_FLAGS, USED_IDX, avail_event, avail_slot,
+    used_event, used_id,
 };
 use crate::{ActiveConfig, Fault, Ring, RingFeatures};
 
@@ -19,14 +21,39 @@ pub(crate) struct SplitDevice<R> {
     features: RingFeatures,
     size: u16,
     mask: u16,
-    positions: Positions,
+    /// The index of the next available ring entry to read.
+    next_avail: RingIndex,
+    /// The last value read from `avail.idx`.
+    cached_avail_idx: RingIndex,
+    /// The index of the next used ring entry to write. It runs ahead of `used.idx` until a flush.
+    next_used: RingIndex,
+    /// The last value written to `used.idx`.
+    published: RingIndex,
     signalled: SignalledUsedIdx,
     /// With `VIRTIO_F_IN_ORDER`, a used element that is held back so that the next completion can
     /// be merged into it.
     pending_used: Option<PendingUsed>,
-    pub(crate) in_flight: Box<[bool]>,
+    in_flight: Box<[bool]>,
     pub(crate) kicks_enabled: bool,
     pub(crate) counters: DeviceCounters,
+}
+
+/// A 16-bit index, stored in 32 bits. The compiler widens loads of 16 bits, and a load that is wider
+/// than the preceding store stalls.
+#[derive(Clone, Copy, Debug, Default)]
+struct RingIndex(u32);
+
+impl RingIndex {
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "only 16 bits are stored")]
+    fn get(self) -> u16 {
+        self.0 as u16
+    }
+
+    #[inline(always)]
+    fn set(&mut self, index: u16) {
+        self.0 = index.into();
+    }
 }
 
 /// The value that `used.idx` had when the device last checked whether to interrupt.
@@ -54,7 +81,10 @@ impl<R: Ring> SplitDevice<R> {
             features: config.config().features,
             size,
             mask: size - 1,
-            positions: Positions::default(),
+            next_avail: RingIndex::default(),
+            cached_avail_idx: RingIndex::default(),
+            next_used: RingIndex::default(),
+            published: RingIndex::default(),
             signalled: SignalledUsedIdx::AtFlush,
             pending_used: None,
             in_flight: vec![false; usize::from(size)].into_boxed_slice(),
@@ -65,107 +95,42 @@ impl<R: Ring> SplitDevice<R> {
 
     /// Restores the ring position of a queue that was saved with no chains in flight.
     pub(crate) fn resume(&mut self, position: u16, signalled: Option<u16>) {
-        self.positions = Positions::all(position);
+        self.next_avail.set(position);
+        self.cached_avail_idx.set(position);
+        self.next_used.set(position);
+        self.published.set(position);
         self.signalled = SignalledUsedIdx::Earlier(signalled);
     }
 
     #[inline(always)]
     pub(crate) fn pop(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
-        let mut positions = self.positions;
-        let position = positions.next_avail();
-        // Reload `avail.idx` only after consuming all known entries, because its cache line is
-        // contended with the driver.
-        if position == positions.cached_avail_idx() {
-            let entries = self.reload_avail_idx()?;
-            if entries == 0 {
-                return Ok(None);
-            }
-            positions = positions.with_cached_avail_idx(position.wrapping_add(entries));
-        }
-        let slot = avail_slot(position & self.mask);
-        let head = self.ring.load_u16(Area::Driver, slot, Relaxed)?;
-        // A duplicate head would let the driver have the same chain completed twice.
-        let Some(in_flight) = self.in_flight.get_mut(usize::from(head)) else {
-            return Err(QueueError::HeadOutOfRange { head });
+        let Some(head) = self.peek(chain)? else {
+            return Ok(None);
         };
-        if *in_flight {
-            return Err(QueueError::HeadInFlight { head });
+        // A duplicate head would let the driver have the same chain completed twice.
+        if self.in_flight[usize::from(head.id)] {
+            return Err(QueueError::HeadInFlight { head: head.id });
         }
-        *in_flight = true;
-        self.walk(head, chain)
-            .map_err(|source| QueueError::Chain { head, source })?;
-        self.positions = positions.with_next_avail(position.wrapping_add(1));
-        self.counters.chains += 1;
-        Ok(Some(Head::new(head, position, 1, chain.writable_bytes())))
+        self.pop_peeked(&head);
+        Ok(Some(head))
     }
 
-    /// Returns the position after the last entry that is known to be available.
     #[inline(always)]
-    pub(crate) fn known_end(&self) -> u16 {
-        self.positions.cached_avail_idx()
-    }
-
-    /// Returns whether chains that are completed at once can [pass](Self::pass) without a record.
-    #[inline(always)]
-    pub(crate) fn can_pass_chains(&self) -> bool {
-        self.positions.next_avail() == self.positions.next_used() && !self.features.in_order
-    }
-
-    /// Reloads `avail.idx`, when all chains before `next` have passed.
-    #[inline(always)]
-    pub(crate) fn reload_end(&self, next: u16) -> Result<u16, QueueError> {
-        let index = self.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)?;
-        match index.wrapping_sub(next) > self.size {
-            true => Err(QueueError::AvailIndexJump { index, next }),
-            false => Ok(index),
-        }
-    }
-
-    /// Reads the chain at `position`, and returns its head. No chain may be in flight.
-    #[inline(always)]
-    pub(crate) fn peek(&self, position: u16, chain: &mut Chain) -> Result<u16, QueueError> {
-        let slot = avail_slot(position & self.mask);
-        let head = self.ring.load_u16(Area::Driver, slot, Relaxed)?;
-        if head >= self.size {
-            return Err(QueueError::HeadOutOfRange { head });
-        }
-        self.walk(head, chain)
-            .map_err(|source| QueueError::Chain { head, source })?;
-        Ok(head)
-    }
-
-    /// Moves past the chains before `position`, whose used elements have been written. `end` is the
-    /// end of the available entries.
-    #[inline(always)]
-    pub(crate) fn pass(&mut self, position: u16, end: u16) {
-        self.counters.chains += u64::from(position.wrapping_sub(self.positions.next_avail()));
-        let published = self.positions.published();
-        self.positions =
-            (Positions::all(position).with_published(published)).with_cached_avail_idx(end);
-    }
-
-    /// Pops the chain that [`peek`](Self::peek) has read at the next position.
-    pub(crate) fn pop_peeked(&mut self, head: u16) {
-        self.in_flight[usize::from(head)] = true;
-        let next = self.positions.next_avail().wrapping_add(1);
-        self.positions = self.positions.with_next_avail(next);
-        self.counters.chains += 1;
-    }
-
-    /// Reloads `avail.idx` and returns the number of available chains.
-    #[inline(always)]
-    fn reload_avail_idx(&self) -> Result<u16, QueueError> {
+    fn load_avail_idx(&self) -> Result<u16, Fault> {
         // `Acquire` pairs with the driver's barrier before it updates `avail.idx` (virtio 1.3,
         // 2.7.13.3), so ring entries and descriptors can be loaded with `Relaxed`.
-        let index = self.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)?;
-        let next = self.positions.next_avail();
-        let entries = index.wrapping_sub(next);
-        // Available and in-flight chains together cannot outnumber the descriptors.
-        let popped = next.wrapping_sub(self.positions.next_used());
-        if entries > self.size - popped {
+        self.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)
+    }
+
+    /// Available and in-flight chains together cannot outnumber the descriptors.
+    #[inline(always)]
+    fn check_avail_idx(&self, index: u16) -> Result<(), QueueError> {
+        let next = self.next_avail.get();
+        let popped = next.wrapping_sub(self.next_used.get());
+        if index.wrapping_sub(next) > self.size - popped {
             return Err(QueueError::AvailIndexJump { index, next });
         }
-        Ok(entries)
+        Ok(())
     }
 
     #[inline(always)]
@@ -237,28 +202,34 @@ impl<R: Ring> SplitDevice<R> {
         let in_flight = self.in_flight.get_mut(usize::from(head.id));
         let in_flight = in_flight.expect("a head of this queue");
         assert!(*in_flight, "a head of this queue, completed once");
+        // Completing out of order is a bug in the device model, which the guest cannot cause.
         if self.features.in_order {
-            // Completing out of order is a bug in the device model, which the guest cannot cause.
             assert_eq!(
                 head.position,
-                self.positions.next_used(),
+                self.next_used.get(),
                 "buffers are used in order"
             );
-            *in_flight = false;
+        }
+        *in_flight = false;
+        Ok(self.add_used(head, written)?)
+    }
+
+    #[inline(always)]
+    fn add_used(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
+        let position = self.next_used.get();
+        if self.features.in_order {
             self.merge_in_order(head, written)?;
         } else {
-            *in_flight = false;
-            self.write_element(self.positions.next_used(), head.id, written)?;
+            self.write_element(position, head.id, written)?;
         }
-        let next_used = self.positions.next_used().wrapping_add(1);
-        self.positions = self.positions.with_next_used(next_used);
+        self.next_used.set(position.wrapping_add(1));
         Ok(())
     }
 
     /// Undoes the most recent pop. The chain can be read again, because the driver does not change
     /// an available ring entry until its chain has been used.
     pub(crate) fn put_back(&mut self, head: &Head) {
-        let next = self.positions.next_avail();
+        let next = self.next_avail.get();
         let in_flight = self.in_flight.get_mut(usize::from(head.id));
         let in_flight = in_flight.expect("a head of this queue");
         assert!(
@@ -266,7 +237,7 @@ impl<R: Ring> SplitDevice<R> {
             "{PUT_BACK_ORDER_MESSAGE}"
         );
         *in_flight = false;
-        self.positions = self.positions.with_next_avail(head.position);
+        self.next_avail.set(head.position);
         self.counters.chains -= 1;
     }
 
@@ -274,17 +245,18 @@ impl<R: Ring> SplitDevice<R> {
     pub(crate) fn adopt(&mut self, head: u16, chain: &mut Chain) -> Result<Head, ChainError> {
         self.walk(head, chain)?;
         self.in_flight[usize::from(head)] = true;
-        let position = self.positions.next_avail();
-        let next = position.wrapping_add(1);
-        self.positions = (self.positions.with_next_avail(next)).with_cached_avail_idx(next);
+        let position = self.next_avail.get();
+        self.next_avail.set(position.wrapping_add(1));
+        self.cached_avail_idx.set(self.next_avail.get());
         Ok(Head::new(head, position, 1, chain.writable_bytes()))
     }
 
     /// Merges in-order completions into one used element that carries the last buffer's id (virtio
     /// 1.3, 2.7.9). A writable chain always gets an element of its own. The specification would
     /// allow merging full ones, but DPDK's driver reads an element for each receive buffer.
+    #[inline(always)]
     fn merge_in_order(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
-        let position = self.positions.next_used();
+        let position = self.next_used.get();
         if head.writable == 0 {
             let first = self.pending_used.map_or(position, |pending| pending.first);
             self.pending_used = Some(PendingUsed { first, id: head.id });
@@ -297,19 +269,11 @@ impl<R: Ring> SplitDevice<R> {
     }
 
     #[inline(always)]
-    pub(crate) fn write_element(&self, position: u16, id: u16, written: u32) -> Result<(), Fault> {
+    fn write_element(&self, position: u16, id: u16, written: u32) -> Result<(), Fault> {
         let slot = position & self.mask;
         let element = [u32::from(id), written];
         self.ring
             .store_u32_pair(Area::Device, used_id(slot), element)
-    }
-
-    #[inline(always)]
-    pub(crate) fn flush(&mut self) -> Result<Notify, Fault> {
-        let Some((old, index)) = self.publish_used()? else {
-            return Ok(Notify::Idle);
-        };
-        self.decide_interrupt(old, index)
     }
 
     pub(crate) fn publish(&mut self) -> Result<bool, Fault> {
@@ -321,7 +285,7 @@ impl<R: Ring> SplitDevice<R> {
         // could wrap. Forget `old` before that happens, so that the next check treats the event
         // index as passed.
         if let SignalledUsedIdx::Earlier(Some(old)) = self.signalled
-            && self.positions.published().wrapping_sub(old) >= 0x8000
+            && self.published.get().wrapping_sub(old) >= 0x8000
         {
             self.signalled = SignalledUsedIdx::Earlier(None);
         }
@@ -332,7 +296,7 @@ impl<R: Ring> SplitDevice<R> {
         if self.signalled == SignalledUsedIdx::AtFlush {
             return Ok(Notify::Idle);
         }
-        let index = self.positions.published();
+        let index = self.published.get();
         self.decide_interrupt(index, index)
     }
 
@@ -345,57 +309,133 @@ impl<R: Ring> SplitDevice<R> {
         {
             self.write_element(pending_used.first, pending_used.id, 0)?;
         }
-        let (old, index) = (self.positions.published(), self.positions.next_used());
+        let (old, index) = (self.published.get(), self.next_used.get());
         if index == old {
             return Ok(None);
         }
         self.ring
             .store_u16(Area::Device, USED_IDX, index, Release)?;
-        self.positions = self.positions.with_published(index);
+        self.published.set(index);
         Ok(Some((old, index)))
     }
 
-    /// Decides whether to interrupt the driver.
+    /// Decides whether to interrupt the driver for the elements from `old` up to `index`.
     #[inline(always)]
     fn decide_interrupt(&mut self, old: u16, index: u16) -> Result<Notify, Fault> {
         // The driver enables interrupts and then reads `used.idx`. The fence ensures that either it
         // sees the new index or we see its request for an interrupt.
         self.ring.fence()?;
-        let notify = self.should_notify(old, index)?;
-        if self.signalled != SignalledUsedIdx::AtFlush {
-            self.signalled = SignalledUsedIdx::AtFlush;
-        }
-        Ok(self.counters.interrupts.count(notify))
-    }
-
-    /// Decides whether to notify the driver of the elements from `old` up to `new`.
-    #[inline(always)]
-    fn should_notify(&self, old: u16, new: u16) -> Result<Notify, Fault> {
         if !self.features.event_idx {
             let flags = self.ring.load_u16(Area::Driver, AVAIL_FLAGS, Relaxed)?;
-            return Ok(decide_by_flag(flags & NO_INTERRUPT != 0));
+            self.signalled = SignalledUsedIdx::AtFlush;
+            return Ok(self
+                .counters
+                .interrupts
+                .count(decide_by_flag(flags & NO_INTERRUPT != 0)));
         }
         let event_offset = used_event(self.size);
         let event = self.ring.load_u16(Area::Driver, event_offset, Relaxed)?;
-        let passed = match self.signalled {
-            SignalledUsedIdx::AtFlush => need_event(event, old, new),
-            SignalledUsedIdx::Earlier(Some(old)) => need_event(event, old, new),
-            SignalledUsedIdx::Earlier(None) => true,
-        };
-        Ok(decide_by_event_index(passed))
+        let mut has_passed = need_event(event, old, index);
+        if let SignalledUsedIdx::Earlier(earlier) = self.signalled {
+            has_passed = earlier.is_none_or(|earlier| need_event(event, earlier, index));
+            self.signalled = SignalledUsedIdx::AtFlush;
+        }
+        Ok(self
+            .counters
+            .interrupts
+            .count(decide_by_event_index(has_passed)))
     }
 
     /// Returns the value that `used.idx` had at the last interrupt check, if known. Used when
     /// saving the queue.
     pub(crate) fn signalled(&self) -> Option<u16> {
         match self.signalled {
-            SignalledUsedIdx::AtFlush => Some(self.positions.published()),
+            SignalledUsedIdx::AtFlush => Some(self.published.get()),
             SignalledUsedIdx::Earlier(signalled) => signalled,
         }
     }
 
     #[inline(always)]
-    pub(crate) fn disable_kicks(&mut self) -> Result<(), Fault> {
+    pub(crate) fn pending(&self) -> Result<Pending, QueueError> {
+        let index = self.load_avail_idx()?;
+        if index == self.next_avail.get() {
+            return Ok(Pending::None);
+        }
+        self.check_avail_idx(index)?;
+        Ok(Pending::More)
+    }
+
+    /// Returns the number of chains that have been popped but not yet published as used.
+    pub(crate) fn outstanding(&self) -> u16 {
+        self.next_avail.get().wrapping_sub(self.published.get())
+    }
+
+    /// Returns the used index as this device has last stored it.
+    pub(crate) fn published(&self) -> u16 {
+        self.published.get()
+    }
+
+    /// Returns `[next_avail, next_used]`.
+    pub(crate) fn positions(&self) -> [u16; 2] {
+        [self.next_avail.get(), self.next_used.get()]
+    }
+}
+
+impl<R: Ring> Side<R> for SplitDevice<R> {
+    #[inline(always)]
+    fn of(side: &mut DeviceSide<R>) -> &mut Self {
+        match side {
+            DeviceSide::Split(side) => side,
+            DeviceSide::Packed(_) => unreachable!("the queue is a split one"),
+        }
+    }
+
+    #[inline(always)]
+    fn is_idle(&self) -> bool {
+        self.next_avail.get() == self.next_used.get()
+    }
+
+    #[inline(always)]
+    fn peek(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
+        let position = self.next_avail.get();
+        // Reload `avail.idx` only after consuming all known entries, because its cache line is
+        // contended with the driver.
+        if position == self.cached_avail_idx.get() {
+            let index = self.load_avail_idx()?;
+            if index == position {
+                return Ok(None);
+            }
+            self.check_avail_idx(index)?;
+            self.cached_avail_idx.set(index);
+        }
+        let slot = avail_slot(position & self.mask);
+        let head = self.ring.load_u16(Area::Driver, slot, Relaxed)?;
+        if head >= self.size {
+            return Err(QueueError::HeadOutOfRange { head });
+        }
+        self.walk(head, chain)
+            .map_err(|source| QueueError::Chain { head, source })?;
+        Ok(Some(Head::new(head, position, 1, chain.writable_bytes())))
+    }
+
+    #[inline(always)]
+    fn pop_peeked(&mut self, head: &Head) {
+        self.in_flight[usize::from(head.id)] = true;
+        self.next_avail.set(head.position.wrapping_add(1));
+        self.counters.chains += 1;
+    }
+
+    #[inline(always)]
+    fn pass(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
+        self.add_used(head, written)?;
+        self.next_avail.set(head.position.wrapping_add(1));
+        self.counters.chains += 1;
+        Ok(())
+    }
+
+    #[inline(always)]
+    fn disable_kicks(&mut self) -> Result<(), Fault> {
+        self.counters.kicks_disabled += 1;
         self.kicks_enabled = false;
         // With `VIRTIO_F_EVENT_IDX` the flags must stay 0 (virtio 1.3, 2.7.10). Leaving
         // `avail_event` unchanged suppresses kicks until the index wraps.
@@ -407,16 +447,12 @@ impl<R: Ring> SplitDevice<R> {
     }
 
     #[inline(always)]
-    pub(crate) fn request_kicks(&mut self) -> Result<(), Fault> {
+    fn request_kicks(&mut self) -> Result<(), Fault> {
         self.kicks_enabled = true;
         if self.features.event_idx {
             let event_offset = avail_event(self.size);
-            self.ring.store_u16(
-                Area::Device,
-                event_offset,
-                self.positions.next_avail(),
-                Relaxed,
-            )?;
+            self.ring
+                .store_u16(Area::Device, event_offset, self.next_avail.get(), Relaxed)?;
         } else {
             self.ring.store_u16(Area::Device, USED_FLAGS, 0, Relaxed)?;
         }
@@ -424,28 +460,26 @@ impl<R: Ring> SplitDevice<R> {
     }
 
     #[inline(always)]
-    pub(crate) fn pending(&self) -> Result<Pending, QueueError> {
-        match self.reload_avail_idx()? {
-            0 => Ok(Pending::None),
-            _ => Ok(Pending::More),
-        }
+    fn flush(&mut self) -> Result<Notify, Fault> {
+        let Some((old, index)) = self.publish_used()? else {
+            return Ok(Notify::Idle);
+        };
+        self.decide_interrupt(old, index)
     }
 
-    /// Returns the number of chains that have been popped but not yet published as used.
-    pub(crate) fn outstanding(&self) -> u16 {
-        self.positions
-            .next_avail()
-            .wrapping_sub(self.positions.published())
+    #[inline(always)]
+    fn kicks_enabled(&self) -> bool {
+        self.kicks_enabled
     }
 
-    /// Returns the used index as this device has last stored it.
-    pub(crate) fn published(&self) -> u16 {
-        self.positions.published()
+    #[inline(always)]
+    fn ring(&self) -> &R {
+        &self.ring
     }
 
-    /// Returns `[next_avail, next_used]`.
-    pub(crate) fn positions(&self) -> [u16; 2] {
-        [self.positions.next_avail(), self.positions.next_used()]
+    #[inline(always)]
+    fn is_empty(&self) -> Result<bool, Fault> {
+        Ok(self.load_avail_idx()? == self.next_avail.get())
     }
 }
 

@@ -8,11 +8,12 @@ mod framework;
 mod life_cycle;
 mod missing_memory;
 mod requests;
+mod timer;
 
 use std::fs::File;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, OnceLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 use std::{fmt, io, mem, thread};
@@ -82,6 +83,8 @@ struct Shared<B: VringBitmap> {
     requests: Arc<Returns>,
     life_cycle: Mutex<LifeCycle<B>>,
     missing_memory: Arc<MissingMemory<B>>,
+    /// What [`Vring::serve`] keeps between its calls, in the first of the device's rings.
+    schedule: OnceLock<devices::Schedule>,
     /// Signalled when a request is returned while the ring is not active.
     returned: Condvar,
     /// Whether the backend has ever called `pop` or `serve`.
@@ -379,6 +382,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 life_cycle: Mutex::new(life_cycle),
                 missing_memory,
                 requests,
+                schedule: OnceLock::new(),
                 returned: Condvar::new(),
                 is_ported: AtomicBool::new(false),
                 is_told_of_stops: AtomicBool::new(false),

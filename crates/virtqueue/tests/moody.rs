@@ -12,8 +12,8 @@ use virtqueue::serving::{Queues, observe, serve_queues};
 use virtqueue::testing::segment;
 use virtqueue::vm_memory::{GuestMemory, GuestMemoryMmap};
 use virtqueue::{
-    Chain, Device, DeviceQueue, Handled, HostRing, Identity, KeptRequest, Pending, Request, Ring,
-    Room, Round, Runner, VirtioDevice,
+    ActiveConfig, Chain, Device, DeviceQueue, Handled, HostRing, Identity, KeptRequest, Pending,
+    Request, Ring, Room, Round, Runner, VirtioDevice,
 };
 
 use crate::common::{BUFFERS, all_configs, driver, memory, take_all};
@@ -24,7 +24,7 @@ type Memory = Arc<GuestMemoryMmap>;
 /// decides when and how. Without any left, it completes at once.
 pub(crate) struct Moody {
     moods: Vec<u8>,
-    is_ready: bool,
+    pub(crate) is_ready: bool,
     pub(crate) kept: Vec<KeptRequest<Memory>>,
     memory: Memory,
 }
@@ -132,6 +132,21 @@ struct Transport<R> {
     has_interrupted: bool,
 }
 
+impl<'m> Transport<HostRing<&'m GuestMemoryMmap>> {
+    fn new(config: &ActiveConfig, memory: &'m GuestMemoryMmap, moods: Vec<u8>) -> Self {
+        let woken = Arc::<Flag>::default();
+        let mut runner = Runner::new(Moody::new(moods, memory), ());
+        runner.set_waker(&Arc::clone(&woken).into());
+        Self {
+            runner,
+            queue: DeviceQueue::new(config, HostRing::new(config, memory).unwrap()),
+            is_kicked: false,
+            woken,
+            has_interrupted: false,
+        }
+    }
+}
+
 impl<R: Ring> Transport<R> {
     /// Works until a real transport would sleep.
     fn run(&mut self) {
@@ -160,7 +175,11 @@ impl<R: Ring> Queues for Transport<R> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        None
+        self.runner.next_deadline()
+    }
+
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        self.runner.schedule_retry(now, has_progressed);
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
@@ -169,6 +188,50 @@ impl<R: Ring> Queues for Transport<R> {
         let (served, has_progressed) = observe(&mut self.queue, serve);
         self.has_interrupted |= served.unwrap().is_due();
         has_progressed
+    }
+}
+
+/// A worker whose socket is full puts back each request that it gets.
+#[test]
+fn kept_requests_that_are_put_back_wait_for_retries_at_doubling_intervals() {
+    for config in all_configs(8) {
+        let memory = memory();
+        let mut driver = driver(&config, &memory);
+        let always_keeps = vec![3; 1000];
+        let mut transport = Transport::new(&config, &memory, always_keeps);
+        for length in 1..=4 {
+            driver.add(&[], &[segment(BUFFERS, length)]).unwrap();
+        }
+        transport.is_kicked = driver.publish().unwrap().is_due();
+        let refuse = |transport: &mut Transport<_>| {
+            let kept = std::mem::take(&mut transport.runner.device.kept);
+            assert_eq!(kept.len(), 4);
+            kept.into_iter().for_each(KeptRequest::put_back);
+        };
+        for _ in 0..2 {
+            transport.run();
+            refuse(&mut transport);
+        }
+        for milliseconds in [1, 3, 7, 15] {
+            assert!(!transport.woken.0.load(Relaxed));
+            let now = transport.next_deadline().unwrap();
+            assert_eq!(now, milliseconds * 1_000_000);
+            assert_eq!(serve_queues(&mut transport, 0, now), Pending::None);
+            refuse(&mut transport);
+        }
+
+        // A drain waits for the requests, so it must hear of them.
+        transport.is_kicked = true;
+        transport.run();
+        let held = std::mem::take(&mut transport.runner.device.kept);
+        let _ = (transport.runner).drain(0, &mut transport.queue, &memory, 0);
+        held.into_iter().for_each(KeptRequest::put_back);
+        assert!(transport.woken.0.load(Relaxed));
+
+        transport.runner.device.moods.clear();
+        transport.run();
+        let lengths = take_all(&mut driver).into_iter().map(|(_, length)| length);
+        assert_eq!(lengths.collect::<Vec<_>>(), [1, 2, 3, 4]);
     }
 }
 
@@ -183,14 +246,7 @@ proptest! {
     ) {
         let memory = memory();
         let mut driver = driver(&config, &memory);
-        let mut transport = Transport {
-            runner: Runner::new(Moody::new(moods, &memory), ()),
-            queue: DeviceQueue::new(&config, HostRing::new(&config, &memory).unwrap()),
-            is_kicked: false,
-            woken: Arc::default(),
-            has_interrupted: false,
-        };
-        transport.runner.set_waker(&Arc::clone(&transport.woken).into());
+        let mut transport = Transport::new(&config, &memory, moods);
         let mut waiting = BTreeMap::new();
         for (serial, (action, index)) in (1..).zip(steps) {
             match action {

@@ -39,6 +39,8 @@ impl<R: Ring> Queues for OneAtATime<R> {
         self.deadline
     }
 
+    fn schedule_retry(&mut self, _: u64, _: bool) {}
+
     fn serve(&mut self, index: u16, now: u64) -> bool {
         if index != 0 {
             return false;

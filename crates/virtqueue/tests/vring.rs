@@ -24,6 +24,8 @@ use vmm_sys_util::epoll::EventSet;
 use vmm_sys_util::event::{self, EventConsumer, EventFlag, EventNotifier};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
+use crate::moody::Moody;
+
 mod missing_memory;
 mod withdrawal;
 
@@ -518,12 +520,30 @@ fn device_runs_on_a_vring_and_its_overtaking_requests_are_not_held_back() {
     let (mut device, requests) = testing::Forwarder::new(&memory);
     session.vring.allow_overtaking();
     (0..2).for_each(|_| session.add(0x8000));
-    Vring::serve(&[session.vring.clone()], EVENT_IDX, &mut device, &mut (), 0);
+    Vring::serve(&[session.vring.clone()], EVENT_IDX, &mut device, &mut ());
     let slow = requests.try_recv().unwrap();
     requests.try_recv().unwrap().complete(2);
     assert_eq!(session.used_lengths(), [2]);
     slow.complete(1);
     assert_eq!(session.used_lengths(), [1]);
+}
+
+#[test]
+fn device_that_becomes_ready_without_a_wake_up_gets_an_event() {
+    let mut session = Session::start(EVENT_IDX);
+    let vrings = [session.vring.clone()];
+    let mut device = Moody::new(Vec::new(), &session.memory);
+    device.is_ready = false;
+    session.add(0x8000);
+    // The driver has kicked at most once, so retries cause most of these events.
+    for _ in 0..5 {
+        Vring::serve(&vrings, EVENT_IDX, &mut device, &mut ());
+        session.events.recv().unwrap();
+    }
+    assert!(session.used_lengths().is_empty());
+    device.is_ready = true;
+    Vring::serve(&vrings, EVENT_IDX, &mut device, &mut ());
+    assert_eq!(session.used_lengths().len(), 1);
 }
 
 #[test]

@@ -286,6 +286,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     /// Does one step of a drain. Returns whether the device held no request before it, so that
     /// nothing is left to publish.
     pub(super) fn drain(&mut self) -> bool {
+        self.requests.await_next_return();
         let is_drained = self.requests.in_flight() == 0;
         if self.prepare_access(false)
             && let Some(queue) = &mut self.running

@@ -199,3 +199,19 @@ fn device_that_becomes_ready_on_another_thread_is_served() {
     waker.recv().unwrap().wake();
     assert_eq!(guest.wait().len(), 2);
 }
+
+#[test]
+fn device_that_becomes_ready_without_a_waker_is_served() {
+    let ram = allocate_ram(1 << 20).unwrap();
+    let is_blocked = Arc::new(AtomicBool::new(true));
+    let device = OneAtATime {
+        is_blocked: Arc::clone(&is_blocked),
+        wakers: None,
+    };
+    let mut guest = Guest::start(&ram, |_| Backed::over("test", device, ()));
+    guest.send(2);
+    assert!(guest.wait().is_empty());
+    is_blocked.store(false, Relaxed);
+    let served: usize = (0..8).map(|_| guest.wait().len()).sum();
+    assert_eq!(served, 2);
+}

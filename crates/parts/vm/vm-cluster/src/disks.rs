@@ -70,6 +70,8 @@ impl Disk for LossyDisk {
 }
 
 impl Backend<VirtioBlk> for LossyDisk {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioBlk) -> Result<Section, StateError> {
         let disk = self.0.lock();
         let durable = disk.below().overlay_blocks();

@@ -303,6 +303,8 @@ impl Disk for ReplicatedDisk {
 }
 
 impl Backend<VirtioBlk> for ReplicatedDisk {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioBlk) -> Result<Section, StateError> {
         let written = self.0.lock().write_hash;
         let saved = Saved {

@@ -31,6 +31,10 @@ const THREAD_POLL_NS: u64 = 100_000;
 
 /// A virtio device that a [`VirtioSlot`] puts on the board.
 pub trait VirtioFunction: virtqueue::Device + 'static {
+    /// Whether requests that wait for the device are [retried](Runner::schedule_retry). The board's
+    /// own devices announce each change, and their recordings depend on the times of their rounds.
+    const NEEDS_RETRIES: bool = true;
+
     /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
@@ -179,11 +183,15 @@ impl<D: VirtioFunction> VirtioSlot<D> {
         if board.is_bus_master() {
             let kicked = self.transport.registers.take_kicked();
             pending = serve_queues(&mut SlotQueues(self), kicked, board.now());
+        } else {
+            // A retry that is due must not stay the board's next deadline.
+            SlotQueues(self).schedule_retry(board.now(), false);
         }
         let every = self.poll_interval();
         self.next_poll_ns = every.map(|every| board.now().saturating_add(every));
         // A device with a timer is served again anyway, and recordings depend on when that happens.
-        if pending == Pending::More && self.next_deadline().is_none() {
+        let has_timer = self.next_poll_ns.is_some() || self.device().next_deadline().is_some();
+        if pending == Pending::More && !has_timer {
             self.next_poll_ns = Some(board.now());
         }
         if board.is_bus_master() && self.runner.device.take_configuration_change() {
@@ -205,7 +213,13 @@ impl<D: VirtioFunction> Queues for SlotQueues<'_, D> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.0.runner.device.next_deadline()
+        self.0.runner.next_deadline()
+    }
+
+    fn schedule_retry(&mut self, now: u64, has_progressed: bool) {
+        if D::NEEDS_RETRIES {
+            self.0.runner.schedule_retry(now, has_progressed);
+        }
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
@@ -253,7 +267,7 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let times = [self.next_poll_ns, self.runner.device.next_deadline()];
+        let times = [self.next_poll_ns, self.runner.next_deadline()];
         times.into_iter().flatten().min()
     }
 

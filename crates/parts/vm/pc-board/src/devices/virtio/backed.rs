@@ -18,6 +18,9 @@ pub struct Backed<V, B = ()> {
 
 /// The board's interface to the backend of a device `V`: host errors and snapshots.
 pub trait Backend<V>: 'static {
+    /// As [`VirtioFunction::NEEDS_RETRIES`].
+    const NEEDS_RETRIES: bool = true;
+
     /// As [`VirtioFunction::look_every`].
     fn look_every(&self) -> Option<u64> {
         None
@@ -161,6 +164,8 @@ impl<V: Device<B>, B> Device for Backed<V, B> {
 }
 
 impl<V: Device<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
+    const NEEDS_RETRIES: bool = B::NEEDS_RETRIES;
+
     fn name(&self) -> &str {
         self.name
     }

@@ -40,6 +40,8 @@ impl MemoryOwner for GuestPages {
 }
 
 impl Backend<VirtioBalloon> for GuestPages {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioBalloon) -> Result<Section, StateError> {
         Ok(Section::new(1, &device.state()))
     }

@@ -74,6 +74,8 @@ impl Terminal for ConsoleUser {
 }
 
 impl Backend<VirtioConsole> for ConsoleUser {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioConsole) -> Result<Section, StateError> {
         let typed: Vec<u8> = self.typed.iter().copied().collect();
         Ok(Section::new(1, &(device.state(), typed, self.has_output)))

@@ -57,6 +57,8 @@ impl VirtioDisk {
 }
 
 impl Backend<VirtioBlk> for MovableImage {
+    const NEEDS_RETRIES: bool = false;
+
     fn take_error(&mut self, device: &mut VirtioBlk) -> Option<io::Error> {
         device.take_error()
     }

@@ -63,6 +63,8 @@ impl Source for RandomNumbers {
 }
 
 impl Backend<VirtioRng> for RandomNumbers {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioRng) -> Result<Section, StateError> {
         Ok(Section::new(1, &(device.state(), self)))
     }

@@ -28,6 +28,8 @@ impl VirtioDirectory {
 }
 
 impl Backend<VirtioFs> for Directory {
+    const NEEDS_RETRIES: bool = false;
+
     fn take_error(&mut self, _: &mut VirtioFs) -> Option<io::Error> {
         self.take_write_back_error()
     }
@@ -60,6 +62,8 @@ impl VirtioFiles {
 }
 
 impl Backend<VirtioFs> for ReadOnlyFolder {
+    const NEEDS_RETRIES: bool = false;
+
     fn take_error(&mut self, _: &mut VirtioFs) -> Option<io::Error> {
         self.take_error()
     }

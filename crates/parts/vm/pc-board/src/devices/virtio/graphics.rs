@@ -50,6 +50,8 @@ impl fmt::Debug for Monitor {
 }
 
 impl Backend<VirtioGpu> for Monitor {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &VirtioGpu) -> Result<Section, StateError> {
         Ok(Section::new(1, &device.state()))
     }

@@ -37,6 +37,8 @@ impl Ports for PortUsers {
 
 /// Unread input stays in the endpoints and is not saved.
 impl Backend<VirtioSerial> for PortUsers {
+    const NEEDS_RETRIES: bool = false;
+
     /// Endpoints connect, send and disconnect asynchronously.
     fn look_every(&self) -> Option<u64> {
         Some(POLL_INTERVAL_NS)

@@ -46,6 +46,8 @@ impl VirtioScsiDisks {
 }
 
 impl Backend<VirtioScsi> for Vec<MovableImage> {
+    const NEEDS_RETRIES: bool = false;
+
     fn take_error(&mut self, device: &mut VirtioScsi) -> Option<io::Error> {
         device.take_error()
     }

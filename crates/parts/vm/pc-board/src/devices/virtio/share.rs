@@ -28,6 +28,8 @@ impl VirtioShare {
 }
 
 impl Backend<Virtio9p> for Folder {
+    const NEEDS_RETRIES: bool = false;
+
     fn save(&mut self, device: &Virtio9p) -> Result<Section, StateError> {
         Ok(match self.lock_state() {
             None => Section::new(1, &(device.state(), self.state())),
