@@ -112,12 +112,14 @@ impl Chain {
 
     /// Returns the device-readable buffers.
     #[must_use]
+    #[inline]
     pub fn readable(&self) -> &[Segment] {
         &self.segments[..self.totals.readable()]
     }
 
     /// Returns the device-writable buffers.
     #[must_use]
+    #[inline]
     pub fn writable(&self) -> &[Segment] {
         &self.segments[self.totals.readable()..self.totals.count()]
     }
@@ -144,6 +146,7 @@ impl Chain {
     /// # Errors
     ///
     /// Fails if a buffer is not in memory; a part of `into` may have been filled.
+    #[inline]
     pub fn read<M: GuestMemory + ?Sized>(
         &self,
         memory: &M,
@@ -164,6 +167,7 @@ impl Chain {
     /// # Errors
     ///
     /// Fails if a buffer is not in memory; a part of `from` may have been written.
+    #[inline]
     pub fn write<M: GuestMemory + ?Sized>(
         &self,
         memory: &M,
@@ -387,6 +391,7 @@ impl Segment {
 
 /// Returns the guest memory ranges that cover up to `count` bytes of `segments`, starting at byte
 /// offset `skip`.
+#[inline]
 pub(crate) fn byte_ranges(
     segments: &[Segment],
     mut skip: u64,
