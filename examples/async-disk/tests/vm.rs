@@ -15,8 +15,9 @@ use crate::daemon::{Process, start_listener};
 
 /// The time after which a silent QEMU counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const COMMAND_LINE: &str =
-    "console=ttyS0 quiet mitigations=off cryptomgr.notests memhp_default_state=online_movable";
+/// On a busy host, Linux's check of the timer misses its ticks, and panics.
+const COMMAND_LINE: &str = "no_timer_check console=ttyS0 quiet mitigations=off cryptomgr.notests \
+    memhp_default_state=online_movable";
 
 // Under TCG, QEMU 7.2 and 10 lose some of the guest's own writes in a live migration, also with
 // QEMU's own disk. This affects RAM blocks whose size is a multiple of 64 pages. The main block
