@@ -226,7 +226,7 @@ step_kafka() {
 
 # Also the other optional storage formats and backends.
 step_parquet() {
-  local test=(cargo test --profile system -p rdd -p blocking-store -F "csv,object-store,parquet,xz")
+  local test=(cargo test --profile system -p rdd -p blocking-store -F "object-store,parquet,time-zones,xz")
   "${test[@]}" -- compressed sources object datasets parquet settings blocking memory::exact_values rows:: \
     iso_dates
   # Files of these old releases must stay readable. Two of them have no build for Python 3.15.

@@ -24,9 +24,8 @@ EXCLUDED = {
     "raft-log": ["bin/raft-{model,sim}", "model", "mutation", "sim"],
     "rdd": [
         "executor/cluster",
-        "files/{csv/arrow,objects,parquet,row_groups,save/compressed,save_parquet}",
-        "iso_dates",
-        "row/{dates,decimals}",
+        "files/{objects,parquet,save/compressed}",
+        "row/chrono_types",
     ],
     "chandy-lamport": ["mutation", "storage/objects", "sim"],
 }

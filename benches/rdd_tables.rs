@@ -10,40 +10,37 @@ use std::path::Path;
 
 use benches::{cpu_seconds, spread};
 use rdd::operators::Order;
-use rdd::{Context, Data};
-use serde::{Deserialize, Serialize};
+use rdd::{Context, Label, Row, Text};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const PARTITIONS: usize = 4;
 
-/// With 32 bits for `cents` the struct has padding, and shuffles keep it as a value.
-#[derive(Clone, Serialize, Deserialize)]
-struct Sale<Cents> {
+#[derive(Clone, Row)]
+struct Sale {
     id: u64,
-    customer: String,
-    city: String,
-    product: String,
-    cents: Cents,
+    customer: Text,
+    city: Label,
+    product: Text,
+    cents: u64,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Row)]
 struct Customer {
-    customer: String,
-    country: String,
+    customer: Text,
+    country: Text,
 }
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let usage = "usage: rdd-tables (generate ROWS | rdd JOB | rdd-padded JOB) DIRECTORY";
+    let usage = "usage: rdd-tables (generate ROWS | rdd JOB) DIRECTORY";
     let [command, argument, directory] = &arguments[..] else {
         return Err(usage.into());
     };
     let directory = Path::new(directory);
     let totals = match command.as_str() {
         "generate" => return generate(argument.parse()?, directory),
-        "rdd" => run::<u64>(argument, directory)?,
-        "rdd-padded" => run::<u32>(argument, directory)?,
+        "rdd" => run(argument, directory)?,
         _ => return Err(usage.into()),
     };
     println!("{}", cpu_seconds());
@@ -56,10 +53,10 @@ fn main() -> Result<()> {
 }
 
 /// Returns the totals of a job, unless it saves its result.
-fn run<Cents: Data + Into<u64>>(job: &str, directory: &Path) -> Result<Option<Vec<(String, u64)>>> {
+fn run(job: &str, directory: &Path) -> Result<Option<Vec<(Text, u64)>>> {
     let context = Context::local(2)?;
-    let sales = context.read_csv::<Sale<Cents>>(directory.join("sales.csv"))?;
-    let by_customer = sales.map(|sale| (sale.customer, sale.cents.into()));
+    let sales = context.read_csv::<Sale>(directory.join("sales.csv"))?;
+    let by_customer = sales.map(|sale| (sale.customer, sale.cents));
     let amounts = match job {
         "group" => by_customer,
         "join" => {

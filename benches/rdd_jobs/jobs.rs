@@ -1,20 +1,17 @@
-// The jobs. `main.rs` includes this file once for each meaning of `row!`.
+// The jobs. `main.rs` includes this file once for each set of field types.
 
 use std::ops::Add;
 use std::path::Path;
 
-use chrono::{DateTime, NaiveDate, Utc};
 use rdd::operators::Order::Descending;
-use rdd::{Context, Data, ParquetFormat, Rdd};
-use rust_decimal::Decimal;
+use rdd::Context;
 
-use crate::Result;
+use crate::{PARTITIONS, Result, save};
 
 const EVENTS: &str = "events.parquet";
-const PARTITIONS: usize = 2;
 
-row! { Sale { id: i64, day: NaiveDate, time: DateTime<Utc>, price: Decimal, city: String } }
-row! { Visit { url: String } }
+row! { Sale { id: i64, day: Date, time: Timestamp, price: Decimal, city: Label } }
+row! { Visit { url: Text } }
 row! { Count { n: i64 } }
 
 pub(crate) fn run(context: &Context, job: &str, output: &Path) -> Result {
@@ -33,10 +30,6 @@ pub(crate) fn run(context: &Context, job: &str, output: &Path) -> Result {
     }
 }
 
-fn save<T: Data>(rows: &Rdd<T>, output: &Path) -> Result {
-    Ok(rows.save_as_parquet_rows_with(output, &ParquetFormat::default().decimals(12, 2))?)
-}
-
 fn save_count(context: &Context, count: u64, output: &Path) -> Result {
     let n = count.try_into()?;
     save(&context.parallelize([Count { n }], 1), output)
@@ -47,9 +40,9 @@ fn wide(context: &Context, output: &Path) -> Result {
         n0: i64, n1: i64, n2: i64, n3: i64, n4: i64, n5: i64, n6: i64, n7: i64, n8: i64,
         n9: i64, n10: i64, n11: i64, n12: i64, n13: i64, n14: i64, n15: i64, x0: f64,
         x1: f64, x2: f64, x3: f64, x4: f64, x5: f64, x6: f64, x7: f64, x8: f64, x9: f64,
-        x10: f64, x11: f64, x12: f64, x13: f64, x14: f64, x15: f64, s0: String,
-        s1: String, s2: String, s3: String, s4: String, s5: String, s6: String,
-        s7: String,
+        x10: f64, x11: f64, x12: f64, x13: f64, x14: f64, x15: f64, s0: Text,
+        s1: Text, s2: Text, s3: Text, s4: Text, s5: Text, s6: Text,
+        s7: Text,
     } }
     let rows = context.read_parquet::<Wide>("wide.parquet")?;
     save(&rows.filter(|row| row.n1 % 4 != 0), output)
@@ -62,7 +55,7 @@ fn latest(context: &Context, output: &Path) -> Result {
 }
 
 fn sum(context: &Context, output: &Path) -> Result {
-    row! { Amount { city: String, amount: i64 } }
+    row! { Amount { city: Label, amount: i64 } }
     let totals = context
         .read_parquet::<Amount>(EVENTS)?
         .map(|row| (row.city, row.amount))
@@ -73,8 +66,8 @@ fn sum(context: &Context, output: &Path) -> Result {
 
 fn join(context: &Context, output: &Path) -> Result {
     row! { Purchase { customer: i64, amount: i64 } }
-    row! { Customer { customer: i64, country: String } }
-    row! { Total { country: String, amount: i64 } }
+    row! { Customer { customer: i64, country: Label } }
+    row! { Total { country: Label, amount: i64 } }
     let countries = context
         .read_parquet::<Customer>("customers.parquet")?
         .map(|row| (row.customer, row.country));
@@ -90,7 +83,7 @@ fn join(context: &Context, output: &Path) -> Result {
 
 fn six_keys(context: &Context, output: &Path) -> Result {
     row! { Group {
-        city: String, channel: String, product: String, day: NaiveDate, store: i32, size: i32,
+        city: Label, channel: Label, product: Label, day: Date, store: i32, size: i32,
         amount: i64,
     } }
     let totals = context
@@ -123,7 +116,7 @@ fn substring(context: &Context, output: &Path) -> Result {
 }
 
 fn frequent(context: &Context, output: &Path) -> Result {
-    row! { Page { url: String, n: i64 } }
+    row! { Page { url: Text, n: i64 } }
     let pages = context
         .read_parquet::<Visit>(EVENTS)?
         .map(|visit| (visit.url, 1))

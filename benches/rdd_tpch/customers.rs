@@ -4,29 +4,25 @@ use std::cmp::Reverse;
 use std::io::Result;
 use std::ops::Add;
 
-use chrono::NaiveDate;
 use rdd::operators::Order::{Ascending, Descending};
-use rdd::{Condition, Data, Rdd};
-use rust_decimal::Decimal;
+use rdd::{Condition, Date, Decimal, Label, Rdd, Row, Text};
 
-use crate::tables::{
-    Tables, WORKERS, add_pairs, date, discounted, during, mentions, order_by, row,
-};
+use crate::tables::{Tables, WORKERS, add_pairs, discounted, during, mentions, order_by, row};
 
 /// Returned item reporting.
-pub(crate) fn q10(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q10(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Order { o_orderkey: i64, o_custkey: i64 } }
     row! { Line { l_orderkey: i64, l_extendedprice: Decimal, l_discount: Decimal } }
     row! { Customer {
-        c_custkey: i64, c_name: String, c_acctbal: Decimal, c_nationkey: i64, c_address: String,
-        c_phone: String, c_comment: String,
+        c_custkey: i64, c_name: Text, c_acctbal: Decimal, c_nationkey: i64, c_address: Text,
+        c_phone: Text, c_comment: Text,
     } }
     row! { Answer {
-        c_custkey: i64, c_name: String, revenue: Decimal, c_acctbal: Decimal, n_name: String,
-        c_address: String, c_phone: String, c_comment: String,
+        c_custkey: i64, c_name: Text, revenue: Decimal, c_acctbal: Decimal, n_name: Label,
+        c_address: Text, c_phone: Text, c_comment: Text,
     } }
     let orders = tables
-        .select::<Order>("orders", during("o_orderdate", date(1993, 10, 1), 3))?
+        .select::<Order>("orders", during("o_orderdate", Date::new(1993, 10, 1), 3))?
         .map(|o| (o.o_orderkey, o.o_custkey));
     let losses = tables
         .select::<Line>("lineitem", Condition::eq("l_returnflag", "R"))?
@@ -54,8 +50,8 @@ pub(crate) fn q10(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Customer distribution.
-pub(crate) fn q13(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Order { o_custkey: i64, o_comment: String } }
+pub(crate) fn q13(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Order { o_custkey: i64, o_comment: Text } }
     row! { Customer { c_custkey: i64 } }
     row! { Answer { c_count: i64, custdist: i64 } }
     let counts = tables
@@ -74,14 +70,14 @@ pub(crate) fn q13(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Large volume customer.
-pub(crate) fn q18(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q18(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_orderkey: i64, l_quantity: Decimal } }
     row! { Order {
-        o_orderkey: i64, o_custkey: i64, o_orderdate: NaiveDate, o_totalprice: Decimal,
+        o_orderkey: i64, o_custkey: i64, o_orderdate: Date, o_totalprice: Decimal,
     } }
-    row! { Customer { c_custkey: i64, c_name: String } }
+    row! { Customer { c_custkey: i64, c_name: Text } }
     row! { Answer {
-        c_name: String, c_custkey: i64, o_orderkey: i64, o_orderdate: NaiveDate,
+        c_name: Text, c_custkey: i64, o_orderkey: i64, o_orderdate: Date,
         o_totalprice: Decimal, quantity: Decimal,
     } }
     let large = tables
@@ -110,11 +106,11 @@ pub(crate) fn q18(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Global sales opportunity.
-pub(crate) fn q22(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q22(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     const CODES: [&str; 7] = ["13", "31", "23", "29", "30", "18", "17"];
-    row! { Customer { c_custkey: i64, c_phone: String, c_acctbal: Decimal } }
+    row! { Customer { c_custkey: i64, c_phone: Text, c_acctbal: Decimal } }
     row! { Order { o_custkey: i64 } }
-    row! { Answer { cntrycode: String, numcust: i64, totacctbal: Decimal } }
+    row! { Answer { cntrycode: Text, numcust: i64, totacctbal: Decimal } }
     let customers = tables
         .select::<Customer>("customer", Condition::gt("c_acctbal", Decimal::ZERO))?
         .filter(|c| CODES.iter().any(|code| c.c_phone.starts_with(code)))
@@ -122,7 +118,7 @@ pub(crate) fn q22(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
     let average = customers
         .map(|c| ((), (c.c_acctbal, Decimal::ONE)))
         .reduce_by_key(1, add_pairs)
-        .map_values(|(sum, count)| sum / count);
+        .map_values(|(sum, count)| sum.divide(count, 12));
     let orders = tables.read::<Order>("orders")?.map(|o| (o.o_custkey, ()));
     let rows = customers
         .key_by(|_| ())
@@ -130,7 +126,7 @@ pub(crate) fn q22(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .filter(|((), (c, average))| c.c_acctbal > *average)
         .map(|((), (c, _))| (c.c_custkey, c))
         .subtract_by_key(&orders, WORKERS)
-        .map(|(_, c)| (c.c_phone[..2].to_owned(), (1, c.c_acctbal)))
+        .map(|(_, c)| (Text::from(&c.c_phone[..2]), (1, c.c_acctbal)))
         .reduce_by_key(1, add_pairs::<i64, _>)
         .map(|(cntrycode, (numcust, totacctbal))| Answer {
             cntrycode,

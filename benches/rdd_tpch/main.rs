@@ -1,6 +1,6 @@
 //! The 22 queries of TPC-H, from Parquet to Parquet, for `peers/tpch/run.py`.
 //!
-//! They are written and built as a user would: structs with `NaiveDate` and `Decimal` fields, the
+//! They are written and built as a user would: structs with `Date` and `Decimal` fields, the
 //! default allocator, the plain release profile. Each is a single job, so that `Processes` can run
 //! it. Their parameters are the specification's validation values.
 
@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
 use rdd::internal::runner::collect_job;
-use rdd::{Context, Data, Rdd, ThreadOptions, Threads};
+use rdd::{Context, ParquetFormat, Rdd, Row, ThreadOptions, Threads};
 
 use crate::tables::{Tables, WORKERS};
 
@@ -75,7 +75,7 @@ struct Settings<'a> {
 }
 
 impl Settings<'_> {
-    fn run<T: Data>(&self, query: fn(&Tables) -> io::Result<Rdd<T>>) -> Result<()> {
+    fn run<T: Row>(&self, query: fn(&Tables) -> io::Result<Rdd<T>>) -> Result<()> {
         let build = |context: &Context| query(&Tables::new(context, self.input));
         let (workers, memory_bytes) = (WORKERS.try_into()?, self.memory_bytes);
         let rows = match self.executor {
@@ -100,6 +100,7 @@ impl Settings<'_> {
             }
             _ => return Err(USAGE.into()),
         };
-        Ok(rows.save_as_parquet_rows(self.output)?)
+        let format = ParquetFormat::default().decimals(38, 12);
+        Ok(rows.save_as_parquet_rows_with(self.output, &format)?)
     }
 }

@@ -4,24 +4,20 @@ use std::cmp::Reverse;
 use std::io::Result;
 use std::ops::Add;
 
-use chrono::{Days, NaiveDate};
 use rdd::operators::Order::Ascending;
-use rdd::{Condition, Data, Rdd};
-use rust_decimal::Decimal;
+use rdd::{Condition, Date, Decimal, Label, Rdd, Row};
 
-use crate::tables::{
-    Tables, WORKERS, add_pairs, date, discounted, during, order_by, quotient, row,
-};
+use crate::tables::{Tables, WORKERS, add_pairs, discounted, during, order_by, quotient, row};
 
-row! { Priority { o_orderkey: i64, o_orderpriority: String } }
+row! { Priority { o_orderkey: i64, o_orderpriority: Label } }
 
 /// Pricing summary report.
-pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line {
         l_returnflag: char, l_linestatus: char, l_quantity: Decimal, l_extendedprice: Decimal,
         l_discount: Decimal, l_tax: Decimal,
     } }
-    let shipped = Condition::le("l_shipdate", date(1998, 12, 1) - Days::new(90));
+    let shipped = Condition::le("l_shipdate", Date::new(1998, 12, 1).add_days(-90));
     let amounts = tables.select::<Line>("lineitem", shipped)?.map(|l| {
         let net = discounted(l.l_extendedprice, l.l_discount);
         let charge = net * (Decimal::ONE + l.l_tax);
@@ -34,7 +30,7 @@ pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 /// A line's flag and status, its five amounts, and the count 1.
 type Amounts = ((char, char), ([Decimal; 5], i64));
 
-pub(crate) fn pricing_summary(amounts: &Rdd<Amounts>) -> Rdd<impl Data + use<>> {
+pub(crate) fn pricing_summary(amounts: &Rdd<Amounts>) -> Rdd<impl Row + use<>> {
     row! { Answer {
         l_returnflag: String, l_linestatus: String, sum_qty: Decimal, sum_base_price: Decimal,
         sum_disc_price: Decimal, sum_charge: Decimal, avg_qty: Decimal, avg_price: Decimal,
@@ -73,14 +69,14 @@ pub(crate) fn pricing_summary(amounts: &Rdd<Amounts>) -> Rdd<impl Data + use<>> 
 }
 
 /// Shipping priority.
-pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Customer { c_custkey: i64 } }
-    row! { Order { o_orderkey: i64, o_custkey: i64, o_orderdate: NaiveDate, o_shippriority: i32 } }
+    row! { Order { o_orderkey: i64, o_custkey: i64, o_orderdate: Date, o_shippriority: i32 } }
     row! { Line { l_orderkey: i64, l_extendedprice: Decimal, l_discount: Decimal } }
     row! { Answer {
-        l_orderkey: i64, revenue: Decimal, o_orderdate: NaiveDate, o_shippriority: i32,
+        l_orderkey: i64, revenue: Decimal, o_orderdate: Date, o_shippriority: i32,
     } }
-    let day = date(1995, 3, 15);
+    let day = Date::new(1995, 3, 15);
     let customers = tables
         .select::<Customer>("customer", Condition::eq("c_mktsegment", "BUILDING"))?
         .map(|c| c.c_custkey);
@@ -107,11 +103,11 @@ pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Order priority checking.
-pub(crate) fn q4(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Line { l_orderkey: i64, l_commitdate: NaiveDate, l_receiptdate: NaiveDate } }
-    row! { Answer { o_orderpriority: String, order_count: i64 } }
+pub(crate) fn q4(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Line { l_orderkey: i64, l_commitdate: Date, l_receiptdate: Date } }
+    row! { Answer { o_orderpriority: Label, order_count: i64 } }
     let orders = tables
-        .select::<Priority>("orders", during("o_orderdate", date(1993, 7, 1), 3))?
+        .select::<Priority>("orders", during("o_orderdate", Date::new(1993, 7, 1), 3))?
         .map(|o| (o.o_orderkey, o.o_orderpriority))
         .partition_by(WORKERS);
     let late = tables
@@ -131,13 +127,13 @@ pub(crate) fn q4(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Shipping modes and order priority.
-pub(crate) fn q12(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q12(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line {
-        l_orderkey: i64, l_shipmode: String, l_shipdate: NaiveDate, l_commitdate: NaiveDate,
-        l_receiptdate: NaiveDate,
+        l_orderkey: i64, l_shipmode: Label, l_shipdate: Date, l_commitdate: Date,
+        l_receiptdate: Date,
     } }
-    row! { Answer { l_shipmode: String, high_line_count: i64, low_line_count: i64 } }
-    let received = during("l_receiptdate", date(1994, 1, 1), 12)
+    row! { Answer { l_shipmode: Label, high_line_count: i64, low_line_count: i64 } }
+    let received = during("l_receiptdate", Date::new(1994, 1, 1), 12)
         .and(Condition::is_in("l_shipmode", ["MAIL", "SHIP"]));
     let modes = tables
         .select::<Line>("lineitem", received)?

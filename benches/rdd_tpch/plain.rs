@@ -3,15 +3,13 @@
 
 use std::cmp::Reverse;
 use std::io::Result;
-use std::ops::Add;
+use std::ops::{Add, RangeInclusive};
 
-use chrono::{Datelike, Days, NaiveDate};
 use rdd::operators::Order::Ascending;
-use rdd::{Data, Rdd, Row};
-use rust_decimal::Decimal;
+use rdd::{Date, Decimal, Label, Rdd, Row};
 
 use crate::orders::pricing_summary;
-use crate::tables::{Tables, WORKERS, date, discounted, order_by, row};
+use crate::tables::{Tables, WORKERS, discounted, order_by, row};
 
 #[derive(Clone, Row)]
 struct Line {
@@ -23,7 +21,7 @@ struct Line {
     l_tax: Decimal,
     l_returnflag: char,
     l_linestatus: char,
-    l_shipdate: NaiveDate,
+    l_shipdate: Date,
 }
 
 impl Line {
@@ -36,7 +34,7 @@ impl Line {
 struct Order {
     o_orderkey: i64,
     o_custkey: i64,
-    o_orderdate: NaiveDate,
+    o_orderdate: Date,
     o_shippriority: i32,
 }
 
@@ -44,7 +42,7 @@ struct Order {
 struct Customer {
     c_custkey: i64,
     c_nationkey: i64,
-    c_mktsegment: String,
+    c_mktsegment: Label,
 }
 
 #[derive(Clone, Row)]
@@ -57,20 +55,20 @@ struct Supplier {
 struct Nation {
     n_nationkey: i64,
     n_regionkey: i64,
-    n_name: String,
+    n_name: Label,
 }
 
 #[derive(Clone, Row)]
 struct Region {
     r_regionkey: i64,
-    r_name: String,
+    r_name: Label,
 }
 
-pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    let last_day = date(1998, 12, 1) - Days::new(90);
+pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    const LAST_DAY: Date = Date::new(1998, 12, 1).add_days(-90);
     let amounts = tables
         .read::<Line>("lineitem")?
-        .filter(move |l| l.l_shipdate <= last_day)
+        .filter(|l| l.l_shipdate <= LAST_DAY)
         .map(|l| {
             let net = l.revenue();
             let charge = net * (Decimal::ONE + l.l_tax);
@@ -80,24 +78,24 @@ pub(crate) fn q1(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
     Ok(pricing_summary(&amounts))
 }
 
-pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Answer {
-        l_orderkey: i64, revenue: Decimal, o_orderdate: NaiveDate, o_shippriority: i32,
+        l_orderkey: i64, revenue: Decimal, o_orderdate: Date, o_shippriority: i32,
     } }
-    let day = date(1995, 3, 15);
+    const DAY: Date = Date::new(1995, 3, 15);
     let customers = tables
         .read::<Customer>("customer")?
         .filter(|c| c.c_mktsegment == "BUILDING")
         .map(|c| (c.c_custkey, ()));
     let orders = tables
         .read::<Order>("orders")?
-        .filter(move |o| o.o_orderdate < day)
+        .filter(|o| o.o_orderdate < DAY)
         .key_by(|o| o.o_custkey)
         .join(&customers, WORKERS)
         .map(|(_, (o, ()))| (o.o_orderkey, (o.o_orderdate, o.o_shippriority)));
     Ok(tables
         .read::<Line>("lineitem")?
-        .filter(move |l| l.l_shipdate > day)
+        .filter(|l| l.l_shipdate > DAY)
         .map(|l| (l.l_orderkey, l.revenue()))
         .join(&orders, WORKERS)
         .map(|(key, (revenue, order))| ((key, order), revenue))
@@ -113,8 +111,8 @@ pub(crate) fn q3(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .sorted_limit(10, Ascending, |a| (Reverse(a.revenue), a.o_orderdate)))
 }
 
-pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Answer { n_name: String, revenue: Decimal } }
+pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Answer { n_name: Label, revenue: Decimal } }
     let asia = tables
         .read::<Region>("region")?
         .filter(|r| r.r_name == "ASIA")
@@ -150,11 +148,12 @@ pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
     Ok(order_by(&rows, |a| Reverse(a.revenue)))
 }
 
-pub(crate) fn q6(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q6(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Answer { revenue: Decimal } }
-    let (discounts, limit) = (Decimal::new(5, 2)..=Decimal::new(7, 2), Decimal::from(24));
-    let lines = tables.read::<Line>("lineitem")?.filter(move |l| {
-        l.l_shipdate.year() == 1994 && discounts.contains(&l.l_discount) && l.l_quantity < limit
+    const DISCOUNTS: RangeInclusive<Decimal> = Decimal::new(5, 2)..=Decimal::new(7, 2);
+    const LIMIT: Decimal = Decimal::new(24, 0);
+    let lines = tables.read::<Line>("lineitem")?.filter(|l| {
+        l.l_shipdate.year() == 1994 && DISCOUNTS.contains(&l.l_discount) && l.l_quantity < LIMIT
     });
     Ok(lines
         .map(|l| ((), l.l_extendedprice * l.l_discount))

@@ -4,13 +4,9 @@ use std::cmp::Reverse;
 use std::io::Result;
 use std::ops::Add;
 
-use chrono::{Datelike, NaiveDate};
-use rdd::{Condition, Data, Rdd};
-use rust_decimal::Decimal;
+use rdd::{Condition, Date, Decimal, Label, Rdd, Row};
 
-use crate::tables::{
-    Tables, WORKERS, add_pairs, date, discounted, during, order_by, quotient, row,
-};
+use crate::tables::{Tables, WORKERS, add_pairs, discounted, during, order_by, quotient, row};
 
 row! { Order { o_orderkey: i64, o_custkey: i64 } }
 row! { Total { revenue: Decimal } }
@@ -28,12 +24,12 @@ fn share(amount: Decimal, is_counted: bool) -> (Decimal, Decimal) {
 }
 
 /// Local supplier volume.
-pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_orderkey: i64, l_suppkey: i64, l_extendedprice: Decimal, l_discount: Decimal } }
-    row! { Answer { n_name: String, revenue: Decimal } }
+    row! { Answer { n_name: Label, revenue: Decimal } }
     let asia = tables.nations_in("ASIA")?;
     let nations_of_orders = tables
-        .select::<Order>("orders", during("o_orderdate", date(1994, 1, 1), 12))?
+        .select::<Order>("orders", during("o_orderdate", Date::new(1994, 1, 1), 12))?
         .map(|o| (o.o_custkey, o.o_orderkey))
         .broadcast_join(&tables.customers_in(&asia)?)
         .values();
@@ -51,9 +47,9 @@ pub(crate) fn q5(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Forecasting revenue change.
-pub(crate) fn q6(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q6(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_extendedprice: Decimal, l_discount: Decimal } }
-    let condition = during("l_shipdate", date(1994, 1, 1), 12)
+    let condition = during("l_shipdate", Date::new(1994, 1, 1), 12)
         .and(Condition::ge("l_discount", Decimal::new(5, 2)))
         .and(Condition::le("l_discount", Decimal::new(7, 2)))
         .and(Condition::lt("l_quantity", Decimal::from(24)));
@@ -62,12 +58,12 @@ pub(crate) fn q6(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Volume shipping.
-pub(crate) fn q7(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q7(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line {
-        l_orderkey: i64, l_suppkey: i64, l_shipdate: NaiveDate, l_extendedprice: Decimal,
+        l_orderkey: i64, l_suppkey: i64, l_shipdate: Date, l_extendedprice: Decimal,
         l_discount: Decimal,
     } }
-    row! { Answer { supp_nation: String, cust_nation: String, l_year: i32, revenue: Decimal } }
+    row! { Answer { supp_nation: Label, cust_nation: Label, l_year: i32, revenue: Decimal } }
     let (pair, names) = (
         tables.nations_named(&["FRANCE", "GERMANY"])?,
         tables.nations()?,
@@ -78,7 +74,7 @@ pub(crate) fn q7(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .broadcast_join(&tables.customers_in(&pair)?)
         .values();
     let rows = tables
-        .select::<Line>("lineitem", during("l_shipdate", date(1995, 1, 1), 24))?
+        .select::<Line>("lineitem", during("l_shipdate", Date::new(1995, 1, 1), 24))?
         .key_by(|l| l.l_suppkey)
         .broadcast_join(&tables.suppliers_in(&pair)?)
         .map(|(_, (l, from))| (l.l_orderkey, (l, from)))
@@ -106,8 +102,8 @@ pub(crate) fn q7(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// National market share.
-pub(crate) fn q8(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Order { o_orderkey: i64, o_custkey: i64, o_orderdate: NaiveDate } }
+pub(crate) fn q8(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Order { o_orderkey: i64, o_custkey: i64, o_orderdate: Date } }
     row! { Line {
         l_orderkey: i64, l_partkey: i64, l_suppkey: i64, l_extendedprice: Decimal,
         l_discount: Decimal,
@@ -116,7 +112,7 @@ pub(crate) fn q8(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
     let nations = tables.nations()?;
     let customers = tables.customers_in(&tables.nations_in("AMERICA")?)?;
     let years = tables
-        .select::<Order>("orders", during("o_orderdate", date(1995, 1, 1), 24))?
+        .select::<Order>("orders", during("o_orderdate", Date::new(1995, 1, 1), 24))?
         .map(|o| (o.o_custkey, (o.o_orderkey, o.o_orderdate.year())))
         .broadcast_semi_join(&customers.keys())
         .values();
@@ -145,14 +141,14 @@ pub(crate) fn q8(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Product type profit measure.
-pub(crate) fn q9(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q9(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Offer { ps_partkey: i64, ps_suppkey: i64, ps_supplycost: Decimal } }
-    row! { Order { o_orderkey: i64, o_orderdate: NaiveDate } }
+    row! { Order { o_orderkey: i64, o_orderdate: Date } }
     row! { Line {
         l_orderkey: i64, l_partkey: i64, l_suppkey: i64, l_quantity: Decimal,
         l_extendedprice: Decimal, l_discount: Decimal,
     } }
-    row! { Answer { nation: String, o_year: i32, sum_profit: Decimal } }
+    row! { Answer { nation: Label, o_year: i32, sum_profit: Decimal } }
     let nations = tables.nations()?;
     let green = tables
         .part_names()?
@@ -189,12 +185,12 @@ pub(crate) fn q9(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Promotion effect.
-pub(crate) fn q14(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q14(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_partkey: i64, l_extendedprice: Decimal, l_discount: Decimal } }
-    row! { Part { p_partkey: i64, p_type: String } }
+    row! { Part { p_partkey: i64, p_type: Label } }
     row! { Answer { promo_revenue: Decimal } }
     let sales = tables
-        .select::<Line>("lineitem", during("l_shipdate", date(1995, 9, 1), 1))?
+        .select::<Line>("lineitem", during("l_shipdate", Date::new(1995, 9, 1), 1))?
         .map(|l| (l.l_partkey, discounted(l.l_extendedprice, l.l_discount)));
     Ok(tables
         .read::<Part>("part")?
@@ -203,12 +199,12 @@ pub(crate) fn q14(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .map(|(_, (is_promoted, revenue))| ((), share(revenue, is_promoted)))
         .reduce_by_key(1, add_pairs)
         .map(|((), (promoted, all))| Answer {
-            promo_revenue: quotient(Decimal::ONE_HUNDRED * promoted, all),
+            promo_revenue: quotient(Decimal::from(100) * promoted, all),
         }))
 }
 
 /// Small-quantity-order revenue.
-pub(crate) fn q17(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q17(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_partkey: i64, l_quantity: Decimal, l_extendedprice: Decimal } }
     row! { Answer { avg_yearly: Decimal } }
     let boxes = Condition::eq("p_brand", "Brand#23").and(Condition::eq("p_container", "MED BOX"));
@@ -219,7 +215,7 @@ pub(crate) fn q17(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .group_by_key(WORKERS)
         .map(|(_, lines)| {
             let quantity: Decimal = lines.iter().map(|l| l.l_quantity).sum();
-            let limit = Decimal::new(2, 1) * quantity / Decimal::from(lines.len());
+            let limit = quotient(Decimal::new(2, 1) * quantity, lines.len() as u64);
             let small = lines.iter().filter(|l| l.l_quantity < limit);
             small.map(|l| l.l_extendedprice).sum()
         });
@@ -229,8 +225,8 @@ pub(crate) fn q17(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Discounted revenue.
-pub(crate) fn q19(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Part { p_partkey: i64, p_brand: String, p_container: String, p_size: i32 } }
+pub(crate) fn q19(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Part { p_partkey: i64, p_brand: Label, p_container: Label, p_size: i32 } }
     row! { Line {
         l_partkey: i64, l_quantity: Decimal, l_extendedprice: Decimal, l_discount: Decimal,
     } }
@@ -250,7 +246,9 @@ pub(crate) fn q19(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .select::<Line>("lineitem", delivery)?
         .key_by(|l| l.l_partkey)
         .broadcast_join(&minimums)
-        .filter(|(_, (l, minimum))| (*minimum..=minimum + Decimal::TEN).contains(&l.l_quantity))
+        .filter(|(_, (l, minimum))| {
+            (*minimum..=*minimum + Decimal::from(10)).contains(&l.l_quantity)
+        })
         .map(|(_, (l, _))| discounted(l.l_extendedprice, l.l_discount));
     Ok(total(&revenues))
 }

@@ -4,16 +4,13 @@ use std::cmp::Reverse;
 use std::io::Result;
 use std::ops::Add;
 
-use chrono::NaiveDate;
 use rdd::operators::Order::{Ascending, Descending};
-use rdd::{Condition, Data, Rdd};
-use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
+use rdd::{Condition, Date, Decimal, Label, Rdd, Row, Text};
 
-use crate::tables::{Tables, WORKERS, date, discounted, during, mentions, order_by, row, swap};
+use crate::tables::{Tables, WORKERS, discounted, during, mentions, order_by, row, swap};
 
 row! { Contact {
-    s_suppkey: i64, s_nationkey: i64, s_name: String, s_address: String, s_phone: String,
+    s_suppkey: i64, s_nationkey: i64, s_name: Text, s_address: Text, s_phone: Text,
 } }
 
 fn contacts_in(tables: &Tables, nation: &str) -> Result<Rdd<(i64, Contact)>> {
@@ -25,16 +22,16 @@ fn contacts_in(tables: &Tables, nation: &str) -> Result<Rdd<(i64, Contact)>> {
 }
 
 /// Minimum cost supplier.
-pub(crate) fn q2(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Part { p_partkey: i64, p_mfgr: String, p_type: String } }
+pub(crate) fn q2(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Part { p_partkey: i64, p_mfgr: Label, p_type: Label } }
     row! { Offer { ps_partkey: i64, ps_suppkey: i64, ps_supplycost: Decimal } }
     row! { Supplier {
-        s_suppkey: i64, s_nationkey: i64, s_acctbal: Decimal, s_name: String, s_address: String,
-        s_phone: String, s_comment: String,
+        s_suppkey: i64, s_nationkey: i64, s_acctbal: Decimal, s_name: Text, s_address: Text,
+        s_phone: Text, s_comment: Text,
     } }
     row! { Answer {
-        s_acctbal: Decimal, s_name: String, n_name: String, p_partkey: i64, p_mfgr: String,
-        s_address: String, s_phone: String, s_comment: String,
+        s_acctbal: Decimal, s_name: Text, n_name: Label, p_partkey: i64, p_mfgr: Label,
+        s_address: Text, s_phone: Text, s_comment: Text,
     } }
     let european = tables.suppliers_in(&tables.nations_in("EUROPE")?)?;
     let parts = tables
@@ -82,7 +79,7 @@ pub(crate) fn q2(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Important stock identification. The part's key breaks ties.
-pub(crate) fn q11(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q11(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Stock { ps_partkey: i64, ps_suppkey: i64, ps_supplycost: Decimal, ps_availqty: i32 } }
     row! { Answer { ps_partkey: i64, value: Decimal } }
     let german = tables.suppliers_in(&tables.nations_named(&["GERMANY"])?)?;
@@ -109,13 +106,13 @@ pub(crate) fn q11(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Top supplier.
-pub(crate) fn q15(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q15(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_suppkey: i64, l_extendedprice: Decimal, l_discount: Decimal } }
     row! { Answer {
-        s_suppkey: i64, s_name: String, s_address: String, s_phone: String, total_revenue: Decimal,
+        s_suppkey: i64, s_name: Text, s_address: Text, s_phone: Text, total_revenue: Decimal,
     } }
     let revenues = tables
-        .select::<Line>("lineitem", during("l_shipdate", date(1996, 1, 1), 3))?
+        .select::<Line>("lineitem", during("l_shipdate", Date::new(1996, 1, 1), 3))?
         .map(|l| (l.l_suppkey, discounted(l.l_extendedprice, l.l_discount)))
         .reduce_by_key(WORKERS, Add::add);
     let maximum = revenues.values().sorted_limit(1, Descending, |sum| *sum);
@@ -135,11 +132,11 @@ pub(crate) fn q15(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Parts/supplier relationship.
-pub(crate) fn q16(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
-    row! { Supplier { s_suppkey: i64, s_comment: String } }
-    row! { Part { p_partkey: i64, p_brand: String, p_type: String, p_size: i32 } }
+pub(crate) fn q16(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
+    row! { Supplier { s_suppkey: i64, s_comment: Text } }
+    row! { Part { p_partkey: i64, p_brand: Label, p_type: Label, p_size: i32 } }
     row! { Offer { ps_partkey: i64, ps_suppkey: i64 } }
-    row! { Answer { p_brand: String, p_type: String, p_size: i32, supplier_cnt: usize } }
+    row! { Answer { p_brand: Label, p_type: Label, p_size: i32, supplier_cnt: usize } }
     let excluded = tables
         .read::<Supplier>("supplier")?
         .filter(|s| mentions(&s.s_comment, "Customer", "Complaints"))
@@ -179,15 +176,15 @@ pub(crate) fn q16(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Potential part promotion.
-pub(crate) fn q20(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q20(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Line { l_partkey: i64, l_suppkey: i64, l_quantity: Decimal } }
     row! { Stock { ps_partkey: i64, ps_suppkey: i64, ps_availqty: i32 } }
-    row! { Answer { s_name: String, s_address: String } }
+    row! { Answer { s_name: Text, s_address: Text } }
     let forest = tables
         .part_names()?
         .filter(|(_, name)| name.starts_with("forest"));
     let shipped = tables
-        .select::<Line>("lineitem", during("l_shipdate", date(1994, 1, 1), 12))?
+        .select::<Line>("lineitem", during("l_shipdate", Date::new(1994, 1, 1), 12))?
         .key_by(|l| l.l_partkey)
         .broadcast_semi_join(&forest.keys())
         .map(|(part, l)| ((part, l.l_suppkey), l.l_quantity))
@@ -196,7 +193,7 @@ pub(crate) fn q20(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
         .read::<Stock>("partsupp")?
         .map(|ps| ((ps.ps_partkey, ps.ps_suppkey), ps.ps_availqty))
         .broadcast_join(&shipped)
-        .filter(|(_, (stock, shipped))| Decimal::from(*stock) > Decimal::new(5, 1) * shipped)
+        .filter(|(_, (stock, shipped))| Decimal::from(*stock) > Decimal::new(5, 1) * *shipped)
         .map(|((_, supplier), _)| supplier);
     let rows = contacts_in(tables, "CANADA")?
         .broadcast_semi_join(&overstocked)
@@ -208,12 +205,12 @@ pub(crate) fn q20(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// Suppliers who kept orders waiting.
-pub(crate) fn q21(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
+pub(crate) fn q21(tables: &Tables) -> Result<Rdd<impl Row + use<>>> {
     row! { Order { o_orderkey: i64 } }
     row! { Line {
-        l_orderkey: i64, l_suppkey: i64, l_commitdate: NaiveDate, l_receiptdate: NaiveDate,
+        l_orderkey: i64, l_suppkey: i64, l_commitdate: Date, l_receiptdate: Date,
     } }
-    row! { Answer { s_name: String, numwait: i64 } }
+    row! { Answer { s_name: Text, numwait: i64 } }
     let finished = tables
         .select::<Order>("orders", Condition::eq("o_orderstatus", "F"))?
         .map(|o| (o.o_orderkey, ()));
@@ -247,7 +244,7 @@ pub(crate) fn q21(tables: &Tables) -> Result<Rdd<impl Data + use<>>> {
 }
 
 /// The distinct suppliers of some lines.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Row)]
 enum Suppliers {
     None,
     One { key: i64, lines: u32 },

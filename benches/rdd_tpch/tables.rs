@@ -4,10 +4,8 @@ use std::io::Result;
 use std::ops::Add;
 use std::path::{Path, PathBuf};
 
-use chrono::{Months, NaiveDate};
 use rdd::operators::Order;
-use rdd::{Condition, Context, Data, Key, Rdd, ReadOptions};
-use rust_decimal::Decimal;
+use rdd::{Condition, Context, Date, Decimal, Label, Rdd, ReadOptions, Row, SortKey, Text};
 
 /// The number of workers, and of the partitions of each table.
 pub(crate) const WORKERS: usize = 2;
@@ -15,7 +13,7 @@ pub(crate) const WORKERS: usize = 2;
 /// Declares a struct for rows. Only the columns that it names are read.
 macro_rules! row {
     ($name:ident { $($field:ident: $type:ty),* $(,)? }) => {
-        #[derive(Clone, serde::Serialize, serde::Deserialize)]
+        #[derive(Clone, rdd::Row)]
         struct $name { $($field: $type),* }
     };
 }
@@ -26,7 +24,7 @@ pub(crate) struct Tables {
     directory: PathBuf,
 }
 
-row! { Nation { n_nationkey: i64, n_regionkey: i64, n_name: String } }
+row! { Nation { n_nationkey: i64, n_regionkey: i64, n_name: Label } }
 
 impl Tables {
     pub(crate) fn new(context: &Context, directory: &Path) -> Self {
@@ -36,22 +34,22 @@ impl Tables {
         }
     }
 
-    pub(crate) fn read<T: Data>(&self, table: &str) -> Result<Rdd<T>> {
+    pub(crate) fn read<T: Row>(&self, table: &str) -> Result<Rdd<T>> {
         self.read_with(table, ReadOptions::default())
     }
 
-    pub(crate) fn select<T: Data>(&self, table: &str, condition: Condition) -> Result<Rdd<T>> {
+    pub(crate) fn select<T: Row>(&self, table: &str, condition: Condition) -> Result<Rdd<T>> {
         self.read_with(table, ReadOptions::default().filter(condition))
     }
 
-    fn read_with<T: Data>(&self, table: &str, options: ReadOptions) -> Result<Rdd<T>> {
+    fn read_with<T: Row>(&self, table: &str, options: ReadOptions) -> Result<Rdd<T>> {
         let path = self.directory.join(table).with_extension("parquet");
         self.context
             .read_parquet_with(path, &options.partitions(WORKERS))
     }
 
     /// Returns the names of all nations, by key.
-    pub(crate) fn nations(&self) -> Result<Rdd<(i64, String)>> {
+    pub(crate) fn nations(&self) -> Result<Rdd<(i64, Label)>> {
         Ok(self
             .read::<Nation>("nation")?
             .map(|n| (n.n_nationkey, n.n_name)))
@@ -98,18 +96,14 @@ impl Tables {
         Ok(self.select::<Part>("part", condition)?.map(|p| p.p_partkey))
     }
 
-    pub(crate) fn part_names(&self) -> Result<Rdd<(i64, String)>> {
-        row! { Part { p_partkey: i64, p_name: String } }
+    pub(crate) fn part_names(&self) -> Result<Rdd<(i64, Text)>> {
+        row! { Part { p_partkey: i64, p_name: Text } }
         Ok(self.read::<Part>("part")?.map(|p| (p.p_partkey, p.p_name)))
     }
 }
 
-pub(crate) fn date(year: i32, month: u32, day: u32) -> NaiveDate {
-    NaiveDate::from_ymd_opt(year, month, day).expect("a valid date")
-}
-
-pub(crate) fn during(column: &str, start: NaiveDate, months: u32) -> Condition {
-    Condition::ge(column, start).and(Condition::lt(column, start + Months::new(months)))
+pub(crate) fn during(column: &str, start: Date, months: i32) -> Condition {
+    Condition::ge(column, start).and(Condition::lt(column, start.add_months(months)))
 }
 
 pub(crate) fn discounted(price: Decimal, discount: Decimal) -> Decimal {
@@ -117,7 +111,7 @@ pub(crate) fn discounted(price: Decimal, discount: Decimal) -> Decimal {
 }
 
 pub(crate) fn quotient(dividend: Decimal, divisor: impl Into<Decimal>) -> Decimal {
-    (dividend / divisor.into()).round_dp(12)
+    dividend.divide(divisor, 12)
 }
 
 /// SQL's `text LIKE '%first%second%'`.
@@ -138,7 +132,7 @@ pub(crate) fn add_pairs<A: Add, B: Add>(a: (A, B), b: (A, B)) -> (A::Output, B::
 }
 
 /// Sorts a small result into one partition.
-pub(crate) fn order_by<T: Data, K: Key + Ord>(
+pub(crate) fn order_by<T: Row, K: SortKey>(
     rows: &Rdd<T>,
     key: impl Fn(&T) -> K + Send + Sync + 'static,
 ) -> Rdd<T> {

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 JOBS = ["group", "join", "sort"]
-OURS = ["rdd", "rdd-padded"]
+OURS = ["rdd"]
 PEERS = ["polars", "duckdb"]
 
 

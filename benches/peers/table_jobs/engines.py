@@ -37,6 +37,21 @@ copy (select i as customer, 'country ' || pick(i, 0, 50) as country from range(2
     to 'customers.parquet';
 copy (select {sale} from 'events.parquet' where id < 666666) to 'sales.csv';
 copy (select {wide} from range(250000) rows(i)) to 'wide.parquet';
+copy (select 'city ' || pick(i, 4, 100) as city, pick(i, 5, 1000) as amount
+    from range(20000000) rows(i)) to 'large.parquet';
+copy (
+    select
+        i as id,
+        timestamp '2025-01-01' + to_seconds(pick(i, 20, 31536000)) as start,
+        'Station at the corner of ' || skewed(i, 21, 5000) || ' Road' as station,
+        ['single', 'day pass', 'yearly subscription'][1 + pick(i, 22, 3)] as plan,
+        pick(i, 23, 4000000) / 1e5 as km,
+        if(pick(i, 24, 10) > 0, (pick(i, 25, 5000) / 100)::decimal(12, 2), null) as fare,
+        if(pick(i, 26, 20) = 0, 'said "late", ref ' || md5(i::text), null) as note
+    from range(2000000) rows(i)
+) to 'trips.parquet';
+copy (from 'trips.parquet' where id < 1000000) to 'trips.csv';
+copy (from 'trips.parquet' where id < 1000000) to 'trips.jsonl' (format json);
 """
 
 SQL = {
@@ -54,6 +69,13 @@ SQL = {
     "frequent": """select url, count(*) as n from 'events.parquet'
         group by all order by n desc, url desc limit 10""",
     "distinct": "select count(distinct session) as n from 'events.parquet'",
+    "long-keys": "select station, sum(id)::bigint as id from 'trips.parquet' group by all",
+    "large-sum": "select city, sum(amount)::bigint as amount from 'large.parquet' group by all",
+    "csv": "from read_csv('trips.csv', types = {'fare': 'decimal(12, 2)'})",
+    "json": """from read_json('trips.jsonl', columns = {id: bigint, start: timestamp,
+        station: text, plan: text, km: double, fare: 'decimal(12, 2)', note: text})""",
+    "sort": "from 'trips.parquet' order by km, id",
+    "spilled-sort": "from 'trips.parquet' order by km, id",
 }
 
 
@@ -84,6 +106,9 @@ def run_polars(job: str, output: str) -> None:
     start = time.process_time()
     events, total, count = pl.scan_parquet("events.parquet"), pl.sum("amount"), pl.len()
     types = {"day": pl.Date, "time": pl.Datetime("us", "UTC"), "price": pl.Decimal(12, 2)}
+    trips = pl.scan_parquet("trips.parquet")
+    trip = {"id": pl.Int64, "start": pl.Datetime("us"), "station": pl.String, "plan": pl.String}
+    trip |= {"km": pl.Float64, "fare": pl.Decimal(12, 2), "note": pl.String}
     frames = {
         "copy": events.select(SALE),
         "wide": pl.scan_parquet("wide.parquet").filter(pl.col("n1") % 4 != 0),
@@ -102,6 +127,12 @@ def run_polars(job: str, output: str) -> None:
         .sort("n", "url", descending=True)
         .head(10),
         "distinct": events.select(n=pl.col("session").n_unique().cast(pl.Int64)),
+        "long-keys": trips.group_by("station").agg(pl.sum("id")),
+        "large-sum": pl.scan_parquet("large.parquet").group_by("city").agg(total),
+        "csv": pl.scan_csv("trips.csv", schema=trip),
+        "json": pl.scan_ndjson("trips.jsonl", schema=trip),
+        "sort": trips.sort("km", "id"),
+        "spilled-sort": trips.sort("km", "id"),
     }
     # The others write Snappy too.
     frames[job].sink_parquet(output, compression="snappy")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 ENGINES = [sys.executable, "-B", str(Path(__file__).resolve().with_name("engines.py"))]
 JOBS = "copy wide latest sum join convert six-keys substring frequent distinct".split()
+MORE_JOBS = "long-keys large-sum csv json sort spilled-sort".split()
 
 
 def run(command: list[str]) -> tuple[float, float]:
@@ -49,28 +50,29 @@ def main() -> None:
     add = parser.add_argument
     add("ours", type=Path, help="the program rdd-jobs")
     add("--data", type=Path, help="tables from `engines.py generate`; by default, new ones")
-    add("--jobs", nargs="+", choices=JOBS, default=JOBS)
+    add("--jobs", nargs="+", choices=JOBS + MORE_JOBS)
+    add("--more", action="store_true", help="run six further jobs, with the field types of rdd")
     add("--rounds", type=int, default=3)
     options = parser.parse_args()
     ours = str(options.ours.resolve())
     engines = {
         "duckdb": [*ENGINES, "duckdb"],
         "polars": [*ENGINES, "polars"],
-        "derived": [ours, "derived"],
-        "serde": [ours, "serde"],
     }
-    ratios: dict[str, list[float]] = {"derived": [], "serde": []}
+    variants = ["more"] if options.more else ["own", "standard"]
+    engines |= {name: [ours, name] for name in variants}
+    ratios: dict[str, list[float]] = {name: [] for name in variants}
     with tempfile.TemporaryDirectory() as work:
         os.chdir(options.data or work)
         if not options.data:
             subprocess.run([*ENGINES, "generate"], check=True)
         print(f"{'job':<9}", *(f"{name:>8} {'MB':>4}" for name in engines))
-        for job in options.jobs:
+        for job in options.jobs or (MORE_JOBS if options.more else JOBS):
             figures = measure(job, engines, options.rounds)
             print(f"{job:<9}", *(f"{cpu:>8.3f} {peak:>4.0f}" for cpu, peak in figures), flush=True)
-            duckdb, polars, derived, serde = (seconds for seconds, _ in figures)
-            ratios["derived"].append(derived / min(duckdb, polars))
-            ratios["serde"].append(serde / min(duckdb, polars))
+            duckdb, polars, *others = (seconds for seconds, _ in figures)
+            for name, seconds in zip(variants, others, strict=True):
+                ratios[name].append(seconds / min(duckdb, polars))
     for name, own in ratios.items():
         mean = statistics.geometric_mean(own)
         print(f"{name} / the faster peer: geometric mean {mean:.2f}, worst {max(own):.2f}")

@@ -40,6 +40,7 @@ pub(crate) struct SharedInput {
 
 /// What the tasks of a source have reported. It only grows, so reports merge in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct Progress {
     /// Whether the source says that it never ends.
     pub(crate) is_endless: bool,

@@ -21,7 +21,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 fn copy(source: &str, target: &str, name: &str) -> Result<(), Box<dyn std::error::Error>> {
     let (source, target) = (open(source, "SOURCE_")?, open(target, "TARGET_")?);
-    let lines = Context::local(2)?.text_object(&source, name, 4);
+    let lines = Context::local(2)?.text_file(source.location(name), 4);
     Ok(lines.save_as_text_file(target.location(name))?)
 }
 

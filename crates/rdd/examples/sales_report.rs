@@ -5,44 +5,44 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rdd::operators::Order;
-use rdd::{Context, CsvFormat, Location, Rdd, Row, ThreadOptions, Threads};
+use rdd::{Context, CsvFormat, Decimal, Label, Location, Rdd, Row, Text, ThreadOptions, Threads};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 #[derive(Clone, Row)]
 struct Sale {
-    town: String,
+    town: Text,
     /// An empty cell means that the sale was cancelled.
-    cents: Option<u64>,
+    price: Option<Decimal>,
 }
 
 #[derive(Clone, Row)]
 struct Town {
-    name: String,
-    region: String,
+    name: Text,
+    region: Label,
 }
 
-fn revenue_by_town(sales: &Rdd<Sale>, minimum: u64) -> Rdd<(String, u64)> {
+fn revenue_by_town(sales: &Rdd<Sale>, minimum: Decimal) -> Rdd<(Text, Decimal)> {
     sales
-        .flat_map(|sale| sale.cents.map(|cents| (sale.town, cents)))
+        .flat_map(|sale| sale.price.map(|price| (sale.town, price)))
         .with(&minimum)
-        .filter(|minimum, (_, cents)| cents >= minimum)
+        .filter(|minimum, (_, price)| price >= minimum)
         .reduce_by_key(4, |a, b| a + b)
 }
 
-fn revenue_by_region(context: &Context, input: &Path) -> Result<Rdd<(String, u64)>> {
+fn revenue_by_region(context: &Context, input: &Path) -> Result<Rdd<(Label, Decimal)>> {
     let sales = context.read_csv::<Sale>(input.join("sales-*.csv"))?;
     let towns = context.read_csv::<Town>(input.join("towns.csv"))?;
     let regions = towns.map(|town| (town.name, town.region));
-    Ok(revenue_by_town(&sales, 100)
+    Ok(revenue_by_town(&sales, Decimal::ONE)
         .join(&regions, 4)
-        .map(|(_, (cents, region))| (region, cents))
+        .map(|(_, (revenue, region))| (region, revenue))
         .reduce_by_key(2, |a, b| a + b))
 }
 
-fn report(context: &Context, input: &Path, output: &Path) -> Result<Vec<(String, u64)>> {
+fn report(context: &Context, input: &Path, output: &Path) -> Result<Vec<(Label, Decimal)>> {
     let ranking = revenue_by_region(context, input)?
-        .sorted_by(1, Order::Descending, |(_, cents)| *cents)?
+        .sorted_by(1, Order::Descending, |(_, revenue)| *revenue)?
         .cache();
     ranking.save_as_json_lines(output)?;
     Ok(ranking.collect()?)
@@ -60,11 +60,11 @@ fn main() -> Result<()> {
     let input = directory.path();
     fs::write(
         input.join("sales-1.csv"),
-        "town,cents\nBern,500\nLugano,900\nThun,\n",
+        "town,price\nBern,5.25\nLugano,9.00\nThun,\n",
     )?;
     fs::write(
         input.join("sales-2.csv"),
-        "town,cents\nThun,700\nLugano,50\n",
+        "town,price\nThun,7.10\nLugano,0.50\n",
     )?;
     fs::write(
         input.join("towns.csv"),
@@ -77,7 +77,8 @@ fn main() -> Result<()> {
     let context = Context::new(threads.clone(), 2);
 
     let ranking = report(&context, input, &input.join("report"))?;
-    assert_eq!(ranking, [("north".into(), 1_200), ("south".into(), 900)]);
+    assert_eq!(ranking[0], ("north".into(), "12.35".parse()?));
+    assert_eq!(ranking[1], ("south".into(), 9.into()));
     assert_eq!(threads.counters().workers_lost, 1);
 
     export_towns(&context, input, &input.join("towns"))?;

@@ -1,22 +1,18 @@
-//! The types that a dataset can contain.
+//! Keys, their hash, and the IDs of datasets and shuffles.
 
 use std::hash::{Hash, Hasher};
 
 use rustc_hash::FxHasher;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-/// An element of a dataset: it can be copied, sent to a task, and written to a block.
-pub trait Data: Clone + Send + Sync + Serialize + DeserializeOwned + 'static {}
+use crate::row::Row;
 
-impl<T: Clone + Send + Sync + Serialize + DeserializeOwned + 'static> Data for T {}
+/// A row that can be used as a key. Its hash must be the same in every process of the same binary.
+pub trait Key: Row + Eq + Hash {}
 
-/// Data that can be used as a key. Its hash must be the same in every process of the same binary.
-pub trait Key: Data + Eq + Hash {}
-
-impl<T: Data + Eq + Hash> Key for T {}
+impl<T: Row + Eq + Hash> Key for T {}
 
 /// Hashes a key. The hash is the same in every process and run, and all 64 bits are well mixed.
+#[inline(always)]
 pub(crate) fn key_hash<K: Hash>(key: &K) -> u64 {
     let mut hasher = FxHasher::default();
     key.hash(&mut hasher);

@@ -64,7 +64,9 @@ pub struct NotDeterministic {
 }
 
 /// Counters of an executor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize, crate::Row,
+)]
 pub struct RunCounters {
     /// Attempts launched.
     pub attempts: u64,
@@ -169,7 +171,10 @@ pub(crate) fn digest_outputs(outputs: &[Output]) -> Result<u64, TaskError> {
             add(XxHash3_64::oneshot(bytes));
             Ok(())
         });
-        result.map_err(TaskError::encoding)?;
+        result.map_err(|source| TaskError::Storage {
+            name: "a block".to_owned(),
+            source,
+        })?;
         add(1);
     }
     Ok(combined)

@@ -33,8 +33,15 @@ pub mod scheduler {
 
 /// What the output of `#[derive(Row)]` uses.
 pub mod derive {
-    pub use serde;
+    pub use rdd_types::TextArena;
 
-    pub use crate::derived::deserialize_marked;
-    pub use crate::row::{Columns, serialize_marked};
+    pub use crate::row::access::{
+        ColumnSink, ColumnSource, Dictionary, Integers, Sink, Source, Stored, absent, converted,
+        read_parsed,
+    };
+    pub use crate::row::encoding::Decoder;
+    pub use crate::row::schema::{Enclosing, Field, Leaf, Schema};
+    pub use crate::row::value::{Moment, Result, RowError, Value, Zone};
 }
+
+pub use crate::operators::drive::drive_unchecked;

@@ -7,33 +7,26 @@
 // (2) `storage`, (3) `plan`, (4) `operators` and `executor`, and (5) `files`. Each layer imports
 // only from lower layers. `internal` and `partitioner` only re-export items.
 
+// The derive names this crate, also for the types in it.
+extern crate self as rdd;
+
 mod data;
-mod derived;
 #[cfg(any(feature = "threads", feature = "processes"))]
 pub mod executor;
 mod files;
 #[doc(hidden)]
 pub mod internal;
-#[cfg(feature = "chrono")]
-mod iso_dates;
 pub mod operators;
 pub mod partitioner;
 mod plan;
 mod row;
 mod scheduler;
 mod storage;
-mod warning;
 
-#[cfg(feature = "csv")]
-pub use arrow_csv;
 #[cfg(feature = "object-store")]
 pub use blocking_store::object_store;
-#[cfg(feature = "parquet")]
-pub use parquet;
-#[cfg(any(feature = "csv", feature = "parquet"))]
-pub use {arrow_array, arrow_schema};
 
-pub use data::{Data, Key};
+pub use data::Key;
 #[cfg(all(unix, feature = "cluster"))]
 pub use executor::cluster::{Cluster, ClusterOptions};
 #[cfg(feature = "threads")]
@@ -48,7 +41,8 @@ pub use files::file_system::Location;
 pub use files::objects::Objects;
 #[cfg(feature = "parquet")]
 pub use files::parquet::format::{ColumnType, ParquetFormat, TimeUnit};
-pub use files::rows::ReadOptions;
+pub use files::read_options::ReadOptions;
+pub use files::rule::Epoch;
 pub use operators::capture::With;
 pub use plan::accumulator::Accumulator;
 pub use plan::broadcast::Broadcast;
@@ -56,5 +50,8 @@ pub use plan::context::Context;
 pub use plan::job::JobError;
 pub use plan::rdd::Rdd;
 pub use rdd_derive::Row;
+pub use rdd_types::{Date, Decimal, InvalidValue, Label, LocalTimestamp, Text, Time, Timestamp};
 pub use row::Row;
+pub use row::foreign::Serde;
+pub use row::sort_key::SortKey;
 pub use storage::task::StorageLevel;

@@ -14,10 +14,12 @@ pub(crate) mod map_side;
 pub(crate) mod more_actions;
 pub(crate) mod narrow;
 pub(crate) mod pair;
+pub(crate) mod partition_rows;
 pub(crate) mod shuffle;
 pub(crate) mod sort;
 pub(crate) mod sorter;
 pub(crate) mod stats;
+pub(crate) mod streamed_join;
 pub(crate) mod top;
 pub(crate) mod wide;
 
@@ -26,4 +28,5 @@ pub use capture::Capture;
 pub use heavy::Joined;
 pub use join::{Either, Groups};
 pub use map_side::Pairs;
+pub use partition_rows::Rows;
 pub use stats::Stats;

@@ -2,7 +2,7 @@
 
 pub(crate) mod accumulator;
 pub(crate) mod broadcast;
-pub(crate) mod closure_check;
+pub(crate) mod closures;
 pub(crate) mod context;
 pub(crate) mod deep_drop;
 pub(crate) mod job;

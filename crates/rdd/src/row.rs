@@ -1,151 +1,163 @@
-//! Types whose encoding restores every value.
-//!
-//! A derived row passes through serde like all other data, so it combines with it in tuples and
-//! options. For a format that is not human-readable, it wraps its exact encoding in a newtype that
-//! has the full name of its Rust type. That mark cannot come from serde's own derive, whose names
-//! have no path, and it does not fit a type that only delegates to a row.
+//! The types that a dataset can contain.
 
+pub(crate) mod access;
 #[cfg(feature = "chrono")]
-mod dates;
-#[cfg(feature = "rust_decimal")]
-mod decimals;
+mod chrono_types;
+mod containers;
+pub(crate) mod encoding;
+pub(crate) mod foreign;
+pub(crate) mod numbers;
+pub(crate) mod schema;
+pub(crate) mod sort_key;
 mod standard;
+mod texts;
+mod times;
+pub(crate) mod value;
 
-use std::any::type_name;
+use rdd_types::TextArena;
 
-use serde::de::value::Error;
-use serde::de::{DeserializeOwned, Error as _, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use self::access::{ColumnSink, ColumnSource, Sink, Source, converted};
+use self::encoding::Decoder;
+use self::schema::{Enclosing, Schema};
+use self::value::Result;
 
-use crate::data::Data;
-
-/// Data that is the same after a spill or a move to another process.
-///
-/// Derive it in place of serde's `Serialize` and `Deserialize`, for a struct or an enum. The macro
-/// implements those two as well, and lets no attribute skip or convert a field.
-///
-/// ```
-/// #[derive(Clone, rdd::Row)]
-/// struct Sale {
-///     #[row(rename = "type")] // The name of the column.
-///     kind: Kind,
-///     cents: Option<u64>,
-/// }
-///
-/// #[derive(Clone, rdd::Row)]
-/// enum Kind {
-///     #[row(rename = "shop")]
-///     InShop,
-///     Online,
-/// }
-/// ```
-///
-/// Each field must be a `Row` too. The features `chrono`, `rust_decimal` and `uuid` add the types
-/// of those crates. If serde restores every value of a type of your own, an empty
-/// `impl Row for Type {}` lets it be a field.
-///
-/// ```compile_fail,E0277
-/// #[derive(Clone, serde::Serialize, serde::Deserialize)]
-/// struct Unknown;
-///
-/// #[derive(Clone, rdd::Row)]
-/// struct Sale(Unknown);
-/// ```
-pub trait Row: Data {
+#[doc = include_str!("../doc/rows.md")]
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a row of rdd",
+    label = "this type needs `#[derive(Clone, rdd::Row)]`",
+    note = "add `#[derive(rdd::Row)]` to a type of your own, in place of serde's derives",
+    note = "wrap another crate's serde type in `rdd::Serde`, and replace `&str` by `rdd::Text`",
+    note = "the types of chrono, rust_decimal and uuid need the feature of that name"
+)]
+pub trait Row: Clone + Send + Sync + 'static {
+    /// Whether building a value calls the allocator.
     #[doc(hidden)]
-    #[inline]
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.serialize(to)
+    const ALLOCATES: bool = false;
+    /// Whether a value may refer to text that it shares with others.
+    #[doc(hidden)]
+    const SHARES_TEXT: bool = false;
+    #[doc(hidden)]
+    const IS_OPTION: bool = false;
+
+    #[doc(hidden)]
+    fn describe(enclosing: &mut Enclosing) -> Schema;
+
+    /// Appends the exact encoding. Equal collections have equal bytes in every process.
+    #[doc(hidden)]
+    fn encode(&self, out: &mut Vec<u8>);
+
+    /// Returns `None` if the bytes are no value of this type.
+    #[doc(hidden)]
+    fn decode(input: &mut Decoder<'_>) -> Option<Self>;
+
+    /// Returns the memory that the value needs outside itself, once it is compact.
+    #[doc(hidden)]
+    #[inline(always)]
+    fn heap_bytes(&self) -> usize {
+        0
     }
 
+    /// Moves shared text into `arena`. An operator calls this before it keeps a value, which could
+    /// otherwise keep a whole page of a file alive.
     #[doc(hidden)]
-    #[inline]
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Self::deserialize(from)
-    }
+    #[inline(always)]
+    fn compact(&mut self, _arena: &mut TextArena) {}
 
-    /// Shows each field of a derived struct to `columns`. Returns `None` for any other type, and
-    /// as soon as `columns` does.
+    /// Starts to load the value's text into the CPU cache.
+    #[doc(hidden)]
+    #[inline(always)]
+    fn prefetch(&self) {}
+
+    #[doc(hidden)]
+    fn read<S: Source>(source: &mut S) -> Result<Self>;
+
+    /// Returns the value of a field that a row of a file lacks.
     #[doc(hidden)]
     #[inline]
-    fn for_each_column(_columns: &mut impl Columns<Self>) -> Option<()> {
+    fn absent() -> Option<Self> {
         None
     }
-}
 
-/// Reads or writes one field of many rows at a time.
-#[doc(hidden)]
-pub trait Columns<T> {
-    fn next<F: Row>(
-        &mut self,
-        field: impl Fn(&T) -> &F,
-        field_mut: impl Fn(&mut T) -> &mut F,
-    ) -> Option<()>;
-}
-
-/// Serializes a value in its exact encoding.
-#[derive(PartialEq, Eq, Hash)]
-struct Encode<'a, T>(&'a T);
-
-impl<T: Row> Serialize for Encode<'_, T> {
+    /// Returns whether a file stores the value as null.
+    #[doc(hidden)]
     #[inline]
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.0.encode(to)
-    }
-}
-
-/// Deserializes a value from its exact encoding.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Decode<T>(T);
-
-impl<'de, T: Row> Deserialize<'de> for Decode<T> {
-    #[inline]
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        T::decode(from).map(Self)
-    }
-}
-
-#[doc(hidden)]
-#[inline]
-pub fn serialize_marked<T: Row, S: Serializer>(row: &T, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_newtype_struct(type_name::<T>(), &Encode(row))
-}
-
-/// Returns whether `T` itself has `#[derive(Row)]`.
-pub(crate) fn is_derived_row<T: DeserializeOwned>() -> bool {
-    let mut mark = "";
-    // A `Deserialize` of the user may unwrap the probe's error.
-    let probe = std::panic::AssertUnwindSafe(|| T::deserialize(MarkProbe(&mut mark)).is_ok());
-    let _ = std::panic::catch_unwind(probe);
-    mark == type_name::<T>()
-}
-
-/// A deserializer that records the name of the outermost newtype, and has no values.
-struct MarkProbe<'a>(&'a mut &'static str);
-
-impl<'de> Deserializer<'de> for MarkProbe<'_> {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("the probe has no values"))
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        *self.0 = name;
-        // `derived` answers this by offering the row's code for whole columns.
-        visitor.visit_unit()
-    }
-
-    fn is_human_readable(&self) -> bool {
+    fn is_null(&self) -> bool {
         false
     }
 
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option
-        unit unit_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    #[doc(hidden)]
+    fn write<S: Sink>(&self, sink: &mut S) -> Result<()>;
+
+    /// Checks a whole column, and returns a function that builds the value of a selected row once.
+    /// After `None`, the reader takes the rows one by one, which finds the error if there is one.
+    #[doc(hidden)]
+    #[inline]
+    fn read_column<'a, C: ColumnSource<'a>>(column: C) -> Option<impl Fn(usize) -> Self> {
+        converted(column, Self::read)
+    }
+
+    #[doc(hidden)]
+    #[inline]
+    fn write_column<'a, S: ColumnSink>(
+        mut rows: impl ExactSizeIterator<Item = &'a Self> + Clone,
+        sink: &mut S,
+    ) -> Result<()> {
+        rows.try_for_each(|row| row.write(sink))
     }
 }
+
+/// Returns whether a value of `T` can need memory outside itself.
+pub(crate) const fn has_heap<T: Row>() -> bool {
+    T::ALLOCATES || T::SHARES_TEXT
+}
+
+/// Returns the memory of a compact value in bytes.
+#[inline(always)]
+pub(crate) fn deep_size<T: Row>(value: &T) -> usize {
+    size_of::<T>() + value.heap_bytes()
+}
+
+/// Returns the sum of [`deep_size`] over `values`.
+#[inline]
+pub(crate) fn total_size<T: Row>(values: &[T]) -> usize {
+    size_of_val(values) + values.iter().map(T::heap_bytes).sum::<usize>()
+}
+
+#[inline]
+pub(crate) fn compact_all<T: Row>(values: &mut [T], arena: &mut TextArena) {
+    if T::SHARES_TEXT {
+        values.iter_mut().for_each(|value| value.compact(arena));
+    }
+}
+
+/// Starts to load what is at `address` into the CPU cache.
+#[inline(always)]
+pub(crate) fn prefetch_at<T: ?Sized>(address: &T) {
+    branches::prefetch_read_data::<T, 0>(address);
+}
+
+/// Loads `values` and their texts into the CPU cache, so that their cache misses overlap.
+#[inline]
+pub(crate) fn prefetch<'a, T: Row>(values: impl Iterator<Item = &'a T> + Clone) {
+    values.clone().for_each(prefetch_at);
+    values.for_each(T::prefetch);
+}
+
+/// Returns the memory of an allocation, with the header and the padding of a typical allocator.
+#[inline(always)]
+const fn allocation_bytes(bytes: usize) -> usize {
+    if bytes == 0 { 0 } else { bytes + 16 }
+}
+
+/// Calls a macro with the indexes and the types of the members of each tuple that is a row.
+macro_rules! for_each_tuple {
+    ($each:ident) => {
+        for_each_tuple!($each [] 0 T0 1 T1 2 T2 3 T3 4 T4 5 T5 6 T6 7 T7 8 T8 9 T9 10 T10 11 T11);
+    };
+    ($each:ident [$($done:tt)*]) => {};
+    ($each:ident [$($done:tt)*] $index:tt $type:ident $($rest:tt)*) => {
+        $each!($($done)* $index $type);
+        for_each_tuple!($each [$($done)* $index $type] $($rest)*);
+    };
+}
+use for_each_tuple;

@@ -4,7 +4,6 @@
     allow(dead_code, reason = "only threads keep shuffles in memory")
 )]
 
-pub(crate) mod abbreviation;
 pub(crate) mod batch;
 pub(crate) mod block;
 #[cfg(any(feature = "threads", feature = "processes"))]
@@ -12,16 +11,11 @@ pub(crate) mod block_file;
 pub(crate) mod block_reader;
 pub(crate) mod block_writer;
 pub(crate) mod disk_block;
-mod fidelity;
-pub(crate) mod field_count;
 pub(crate) mod output;
 pub(crate) mod run_file;
 pub(crate) mod shared;
-pub(crate) mod size;
-pub(crate) mod skipped_fields;
 #[cfg(any(feature = "threads", feature = "processes"))]
 pub(crate) mod store;
-mod survey;
 pub(crate) mod task;
 #[cfg(test)]
 pub(crate) mod test_env;

@@ -2,14 +2,11 @@
 //! workers, or the closure must be rejected.
 #![cfg(feature = "processes")]
 
-use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::io::Write;
 use std::sync::LazyLock;
 
 use rdd::operators::Order;
 use rdd::{Context, Rdd};
-use serde::{Deserialize, Serialize};
 
 use crate::workers::{collect_case, processes, rerun_in_child_process};
 
@@ -37,10 +34,9 @@ fn workers_get_the_values_of_the_driver() {
             1 => numbers
                 .with((&context.broadcast_value(salt), &7))
                 .map(|(salt, k), n| n * k + **salt),
-            2 => {
-                let salt = context.on_driver(|| salt);
-                numbers.map(move |n| n ^ salt)
-            }
+            2 => numbers
+                .with(&context.on_driver(|| salt))
+                .map(|salt, n| n ^ salt),
             3 => context.parallelize([salt; 2], 2),
             4 => numbers.sample(0.5, salt),
             5 => numbers.random_split(&[1.0, 1.0], salt).remove(1),
@@ -55,7 +51,7 @@ fn workers_get_the_values_of_the_driver() {
 }
 
 #[test]
-fn diverging_closures_are_refused_with_their_location() {
+fn capturing_closures_are_refused_with_their_location() {
     if rerun_in_child_process().is_some() {
         return;
     }
@@ -65,7 +61,7 @@ fn diverging_closures_are_refused_with_their_location() {
     #[rustfmt::skip]
     let build = |context: &Context, case| {
         let (salt, numbers) = (*SALT, context.parallelize(0..200u64, 4));
-        let (pairs, set) = (numbers.map(|n| (n % 4, n)), HashSet::<u64>::from_iter(0..200));
+        let pairs = numbers.map(|n| (n % 4, n));
         match case {
             0 => numbers.map(move |n| n ^ salt),
             1 => numbers.filter(move |n| seeded_rng::mix(n ^ salt) & 1 == 0),
@@ -81,77 +77,20 @@ fn diverging_closures_are_refused_with_their_location() {
             11 => pairs.fold_by_key(0, 2, move |_, _| salt).values(),
             12 => pairs.combine_by_key(2, move |_| salt, |_, _| (), |_, _| ()).values(),
             13 => numbers.reduce_pairs_by_key::<String, _>(2, move |_, to| to.add("", salt), u64::max).values(),
-            // The set is sent, but iterates in a different order.
-            _ => numbers.with(&set).flat_map(|set, n| set.iter().nth(n.try_into().unwrap()).copied()),
+            _ => numbers.map(u64::reverse_bits as fn(u64) -> u64),
         }
     };
     let refuse = |case| {
         let error = collect_case(&processes(), case, build)
             .unwrap_err()
             .to_string();
-        let location = format!("{}:{}:", file!(), first_line + case + u64::from(case == 14));
+        let location = format!("{}:{}:", file!(), first_line + case);
         assert!(
             error.contains(&location) && error.contains("Rdd::with"),
             "{case}: {error}"
         );
     };
-    // Run the first case alone, because worker processes serve their tasks inside that call. Run
-    // the others in parallel, because the driver takes a second to confirm each mismatch.
-    refuse(0);
-    std::thread::scope(|scope| (1..15).for_each(|case| drop(scope.spawn(move || refuse(case)))));
-}
-
-#[test]
-fn equal_closures_are_accepted() {
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Skipping(u64, #[serde(skip)] u64);
-
-    if let Some(output) = rerun_in_child_process() {
-        let stderr = String::from_utf8(output.stderr).unwrap();
-        return assert_eq!(
-            stderr.matches("cannot compare the closure").count(),
-            1,
-            "{stderr}"
-        );
-    }
-    assert_equal_to_threads(5, |context, case| {
-        let numbers = context.parallelize(0..200u64, 4);
-        let table: HashMap<u64, HashSet<u64>> = (0..9).map(|n| (n, (0..n).collect())).collect();
-        let sorted = |rdd: Rdd<u64>| rdd.map_partitions(BTreeSet::from_iter);
-        match case {
-            0 => numbers
-                .map(move |n| table[&(n % 9)].clone())
-                .map(|set| set.iter().sum()),
-            1 => sorted(numbers.flat_map(move |_| table.clone().into_keys())),
-            2 => sorted(numbers.map_partitions(move |all| {
-                HashSet::<u64>::from_iter(all.into_iter().map(|n| n + case))
-            })),
-            3 => numbers
-                .map(|n| Skipping(1, n))
-                .map(move |row| row.0 + row.1 + case),
-            // A closure with random results causes only a warning.
-            _ => numbers
-                .map(move |n| (n, RandomState::new().hash_one(case)))
-                .keys(),
-        }
-    });
-}
-
-#[test]
-fn explicit_captures_skip_closure_check() {
-    if rerun_in_child_process().is_some() {
-        return;
-    }
-    let log = LazyLock::new(|| tempfile::NamedTempFile::new().unwrap());
-    let rows = collect_case(&processes(), 0, |context, _| {
-        let path = context.on_driver(|| log.path().to_owned());
-        context.parallelize(0..8u64, 2).with(&path).map(|path, _| {
-            let mut log = std::fs::File::options().append(true).open(path).unwrap();
-            log.write(b"x").unwrap()
-        })
-    });
-    assert_eq!(rows, Ok(vec![1; 8]));
-    assert_eq!(log.as_file().metadata().unwrap().len(), 8);
+    (0..15).for_each(refuse);
 }
 
 #[test]
@@ -159,7 +98,10 @@ fn with_passes_captures_as_first_argument() {
     let numbers = Context::local(2).unwrap().parallelize(1..=4u64, 2);
     let with = numbers.with(&10u64);
     let all = |rdd: Rdd<u64>| rdd.collect().unwrap();
-    assert_eq!(all(with.map_partitions(|k, all| [all[0] * k])), [10, 30]);
+    assert_eq!(
+        all(with.map_partitions(|k, mut all| all.next().map(|n| n * k))),
+        [10, 30]
+    );
     assert_eq!(
         all(with.map_partitions_with_index(|k, p, _| [p as u64 + k])),
         [10, 11]
@@ -200,4 +142,11 @@ fn with_passes_captures_as_first_argument() {
         .foreach_partition(|calls, _| calls.add(10))
         .unwrap();
     assert_eq!(calls.value(), 24);
+}
+
+#[test]
+fn threads_accept_a_closure_that_captures() {
+    let salt = *SALT;
+    let numbers = Context::local(1).unwrap().parallelize([0], 1);
+    assert_eq!(numbers.map(move |n| n ^ salt).collect(), Ok(vec![salt]));
 }

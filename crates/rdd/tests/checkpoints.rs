@@ -118,12 +118,9 @@ fn later_program_restores_and_removes_checkpoint() {
     let context = context();
     let again = context.restore::<String>(storage.clone(), "words");
     assert_eq!(again.expect("there").collect(), Ok(words.to_vec()));
-    let other = context.restore::<u64>(storage.clone(), "words").map(drop);
-    let error = other.expect_err("other elements").to_string();
-    assert!(
-        error.contains("its elements are alloc::string::String"),
-        "{error}"
-    );
+    let other = context.restore::<u64>(storage.clone(), "words").unwrap();
+    let error = other.count().expect_err("other elements").to_string();
+    assert!(error.contains("restore it with its old type"), "{error}");
     let twice = context
         .parallelize([1u8], 1)
         .checkpoint(storage.clone(), "words");
@@ -189,7 +186,7 @@ fn changed_type_is_migrated_or_refused() {
     // different builds of one program.
     macro_rules! account {
         ($field:ident: $type:ty) => {
-            #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+            #[derive(Clone, Debug, PartialEq, rdd::Row)]
             struct Account {
                 $field: $type,
             }
@@ -211,6 +208,6 @@ fn changed_type_is_migrated_or_refused() {
         account!(balance: Option<u64>);
         let accounts = context().restore::<Account>(storage(), "day").unwrap();
         let error = accounts.count().unwrap_err().to_string();
-        assert!(error.contains("`record.cents`"), "{error}");
+        assert!(error.contains("the field cents is gone"), "{error}");
     }
 }

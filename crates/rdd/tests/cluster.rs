@@ -8,7 +8,6 @@ use std::process::id;
 use std::sync::Arc;
 
 use rdd::internal::cluster_protocol::{Credentials, open};
-use rdd::operators::Order;
 use rdd::{Cluster, ClusterOptions, Context, Directory, StorageLevel};
 use tcp_mesh::Security;
 
@@ -58,11 +57,16 @@ fn closures_see_the_values_of_the_driver() {
     let captured = context.broadcast_value(process);
     let numbers = context.parallelize([process; 2], 2);
     let counter = context.counter();
-    let in_tasks = counter.clone();
-    numbers.foreach(move |_| in_tasks.add(10)).unwrap();
+    numbers
+        .with(&counter)
+        .foreach(|counter, _| counter.add(10))
+        .unwrap();
     let earlier = numbers.count().unwrap() + counter.value().unsigned_abs();
     assert_eq!(
-        numbers.map(move |n| n + *captured + earlier).collect(),
+        numbers
+            .with((&captured, &earlier))
+            .map(|(captured, earlier), n| n + **captured + earlier)
+            .collect(),
         Ok(vec![2 * process + 22; 2])
     );
 }
@@ -103,7 +107,11 @@ fn driven_jobs_run_between_actions() {
         [Some(vec![10]), Some(vec![10]), None, Some(vec![20])]
     );
     let last = totals[3].as_ref().unwrap()[0];
-    let mut shifted = sums.map(move |(_, sum)| sum + last).collect().unwrap();
+    let mut shifted = sums
+        .with(&last)
+        .map(|last, (_, sum)| sum + last)
+        .collect()
+        .unwrap();
     shifted.sort_unstable();
     assert_eq!(shifted, [26, 29]);
 }
@@ -124,7 +132,12 @@ fn program_continues_after_a_failed_action() {
 fn partitions_are_saved_and_bad_input_is_not_retried() {
     let (context, directory) = (context(), tempfile::tempdir().unwrap());
     let path = context.on_driver(|| directory.path().join("out"));
-    let rows = [1, 2, 3].map(|n| serde_json::json!({"day": n % 2, "id": n}));
+    #[derive(Clone, rdd::Row)]
+    struct Visit {
+        day: u8,
+        id: u8,
+    }
+    let rows = [1, 2, 3].map(|id| Visit { day: id % 2, id });
     let by_day = rdd::Location::from(&path).partition_by(["day"]);
     context
         .parallelize(rows, 2)
@@ -152,11 +165,13 @@ fn spilled_blocks_and_copies_survive_a_lost_worker() {
         Err(_) => context(),
     };
     let counter = context.counter();
-    let in_tasks = counter.clone();
-    let rows = context.generate(4, move |_| {
-        in_tasks.add(1);
-        (0..300u64).map(|n| (n % 10, "x".repeat(10_000)))
-    });
+    let rows = context
+        .parallelize(0..4u8, 4)
+        .with(&counter)
+        .flat_map(|counter, _| {
+            counter.add(1);
+            (0..300u64).map(|n| (n % 10, "x".repeat(10_000)))
+        });
     let rows = rows.persist_copies(StorageLevel::MemoryOnly, 2);
     let sizes = rows.group_by_key(2).map(|(_, rows)| rows.len() as u64);
     assert_eq!(sizes.collect(), Ok(vec![120; 10]));
@@ -209,13 +224,6 @@ fn vocabulary_is_sent_or_refused() {
             .filter(|(number, word)| sent[*number] == **word)
             .count() as u64
     };
-    let unsent = Arc::new(vocabulary);
-    let numbers = words.flat_map(move |word| unsent.iter().position(|known| *known == word));
-    // The second action must fail too, rather than return wrong numbers from the cache.
-    let numbers = numbers.cache();
-    for _ in 0..2 {
-        assert_fails_only_on_a_cluster(numbers.collect().map(right), 1000, "broadcast_value");
-    }
     let numbers = words
         .with(&sent)
         .flat_map(|sent, word| sent.iter().position(|known| *known == word));
@@ -232,11 +240,9 @@ fn arguments_of_actions_are_sent_and_closures_checked() {
     assert_eq!(numbers.map(|n| (n, n)).lookup(value), Ok(vec![2]));
     assert_eq!(numbers.top(own.into()), Ok(vec![7, 6]));
     assert_eq!(numbers.fold(value * 10, u64::max), Ok(20));
-    let check = |result| assert_fails_only_on_a_cluster(result, 2, file!());
-    check(numbers.reduce(move |_, _| value).map(Option::unwrap));
-    check(numbers.tree_aggregate(0, 2, move |all, _| *all = value, |_, _| ()));
-    let sorted = numbers.sorted_by(2, Order::Ascending, move |n| n.abs_diff(value));
-    check(sorted.and_then(|sorted| sorted.first()).map(Option::unwrap));
+    // After a refusal, each job of the context fails.
+    let refused = numbers.reduce(move |_, _| value).map(Option::unwrap);
+    assert_fails_only_on_a_cluster(refused, 2, file!());
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn excluded_directories_are_not_read() {
 
 /// Reads the column `day` of CSV or JSON files, each in the given directory.
 fn days(files: &[(&str, &str)], condition: Condition) -> Result<Vec<Option<u8>>, String> {
-    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    #[derive(Clone, rdd::Row)]
     struct Row {
         id: u8,
         day: Option<u8>,

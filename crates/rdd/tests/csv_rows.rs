@@ -1,14 +1,13 @@
-//! Tests reading and writing CSV as serde types, including dialects, splits and bad rows.
+//! Tests reading and writing CSV, including dialects, splits and bad rows.
 #![cfg(feature = "threads")]
 
 use std::collections::BTreeMap;
 
-use rdd::{BadRows, Context, CsvFormat, Data, ReadOptions};
-use serde::{Deserialize, Serialize};
+use rdd::{BadRows, Context, CsvFormat, ReadOptions, Row};
 
 use crate::datasets::{Sale, assert_fails, numbered_files, sale};
 
-fn read_with<T: Data>(
+fn read_with<T: Row>(
     files: &[impl AsRef<[u8]>],
     format: &CsvFormat,
     partitions: usize,
@@ -20,11 +19,11 @@ fn read_with<T: Data>(
     rows.collect().map_err(|error| error.to_string())
 }
 
-fn read<T: Data>(files: &[&str]) -> Result<Vec<T>, String> {
+fn read<T: Row>(files: &[&str]) -> Result<Vec<T>, String> {
     read_with(files, &CsvFormat::default(), 3)
 }
 
-fn save_to_string<T: Data>(rows: Vec<T>, format: &CsvFormat) -> Result<String, rdd::JobError> {
+fn save_to_string<T: Row>(rows: Vec<T>, format: &CsvFormat) -> Result<String, rdd::JobError> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("out");
     Context::local(1)
@@ -65,19 +64,13 @@ fn columns_are_found_by_name_in_ordinary_files() {
 }
 
 #[test]
-fn serde_attributes_are_honoured() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    #[serde(deny_unknown_fields)]
+fn aliases_and_maps_are_honoured() {
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Strict {
-        #[serde(alias = "city")]
+        #[row(alias = "city")]
         town: String,
-        #[serde(default)]
+        #[row(default)]
         cents: u8,
-    }
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Outer {
-        #[serde(flatten)]
-        sale: Sale,
     }
     assert_eq!(
         read(&["city,cents\nBonn,0\n"]),
@@ -86,17 +79,7 @@ fn serde_attributes_are_honoured() {
             cents: 0
         }])
     );
-    assert_fails(
-        read::<Strict>(&["town,cents,other\na,1,1\n"]),
-        "unknown column other",
-    );
-    assert_fails(read::<Strict>(&["town,city,cents\n1,2,3\n"]), "alias");
-    assert_eq!(
-        read(&["cents,town\n5,007\n"]),
-        Ok(vec![Outer {
-            sale: sale("007", 5)
-        }])
-    );
+    assert_fails(read::<Strict>(&["town,city,cents\n1,2,3\n"]), "two columns");
     assert_eq!(
         read(&["a\n1\n"]),
         Ok(vec![BTreeMap::from([("a".to_owned(), 1)])])
@@ -114,7 +97,7 @@ fn bad_rows_are_reported_or_counted_once() {
     let good = "\"a\nb\",1\n".repeat(100);
     for (row, message) in [
         (&b"x,1.5\n"[..], "column cents: \"1.5\" is not a valid i64"),
-        (b"x,\n", "column cents: no value"),
+        (b"x,\n", "column cents: there is no value"),
         (b"x\n", "1 cells instead of 2"),
         (b"x,1,2\n", "3 cells instead of 2"),
         (b"\"x\"y,1\n", "text follows a closing quote"),
@@ -236,13 +219,16 @@ fn saved_csv_follows_rfc_4180() {
     );
     assert_fails(
         save_to_string(vec![vec![1], vec![1, 2]], &format),
-        "rows differ",
+        "have different columns",
     );
     assert_fails(
         save_to_string(vec![BTreeMap::from([(1, 0)]), [(2, 0)].into()], &format),
-        "rows differ",
+        "have different columns",
     );
-    assert_fails(save_to_string(vec![(1, vec![2])], &format), "one cell");
+    assert_fails(
+        save_to_string(vec![(1, vec![2])], &format),
+        "no cell of CSV",
+    );
     assert_fails(
         save_to_string(vec![1], &format.clone().skip_lines(1)),
         "for reading",
@@ -285,49 +271,8 @@ fn null_marker_is_rejected_for_required_field() {
     let format = CsvFormat::default().null("-9");
     let read = |row| read_with(&[format!("town,cents,other\n{row}")], &format, 1);
     assert_eq!(read("\"-9\",1,-9"), Ok(vec![sale("-9", 1)]));
-    assert_fails(read("a,-9,"), "column cents: no value");
-    assert_fails(read("-9,1,"), "column town: no value");
-}
-
-#[test]
-fn omitted_fields_are_read_back_or_refused() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Sparse<T: Default + PartialEq> {
-        #[serde(default, skip_serializing_if = "is_default")]
-        value: T,
-    }
-    #[derive(Clone, Debug, Serialize, Deserialize)]
-    struct User {
-        id: u8,
-        #[serde(skip_serializing_if = "is_guest")]
-        role: String,
-    }
-    #[derive(Clone, Debug, Serialize, Deserialize)]
-    struct Pair(
-        #[serde(skip_serializing_if = "is_default")] Option<u8>,
-        #[serde(skip_serializing_if = "is_default")] Option<u8>,
-    );
-    fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-        *value == T::default()
-    }
-    fn is_guest(role: &str) -> bool {
-        role == "guest"
-    }
-    fn save_and_read<T: Data>(rows: &[T]) -> Result<Vec<T>, rdd::JobError> {
-        let (context, directory) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
-        let path = directory.path().join("rows");
-        context.parallelize(rows.to_vec(), 1).save_as_csv(&path)?;
-        context.read_csv(&path).unwrap().collect()
-    }
-
-    let rows = [None, Some(1u8), None].map(|value| Sparse { value });
-    assert_eq!(save_and_read(&rows).unwrap(), rows);
-    let rows = [1u8, 0].map(|value| Sparse { value });
-    assert_fails(save_and_read(&rows), "remove skip_serializing_if");
-    let role = "guest".to_owned();
-    assert_fails(save_and_read(&[User { id: 1, role }]), "role would change");
-    let rows = [Pair(None, Some(1)), Pair(Some(2), None)];
-    assert_fails(save_and_read(&rows), "columns would shift");
+    assert_fails(read("a,-9,"), "column cents: there is no value");
+    assert_fails(read("-9,1,"), "column town: there is no value");
 }
 
 #[test]
@@ -383,7 +328,7 @@ fn backslash_escapes_are_read_and_written_as_in_spark() {
 
 #[test]
 fn header_is_found_below_titles_but_not_below_data() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Place {
         town: String,
         note: Option<String>,
@@ -486,26 +431,5 @@ fn integers_may_have_the_form_of_exact_floats() {
     );
     for cell in ["1.23457E+15", "1.000", "1e-1", "e5", "1e19"] {
         assert_fails(read::<i64>(&[&format!("n\n{cell}")]), "not a valid i64");
-    }
-}
-
-#[test]
-fn strings_under_flatten_keep_their_text() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Outer {
-        #[serde(flatten)]
-        sale: Sale,
-        #[serde(flatten)]
-        rest: BTreeMap<String, Option<String>>,
-    }
-    for town in ["true", "1.10", "5", ""] {
-        let (sale, rest) = (
-            sale(town, 5),
-            [("a".into(), None), ("b".into(), Some("5".into()))].into(),
-        );
-        assert_eq!(
-            read(&[&format!("a,cents,town,b\n,5,{town},5")]),
-            Ok(vec![Outer { sale, rest }])
-        );
     }
 }

@@ -16,11 +16,10 @@ use std::sync::{Arc, Barrier};
 use rdd::internal::block::Block;
 use rdd::internal::lineage::{RddId, ShuffleId};
 use rdd::internal::runner::{Job, Runner};
-use rdd::{Context, Data, JobError, Location, Rdd, ReadOptions, ThreadOptions, Threads};
-use serde::{Deserialize, Serialize};
+use rdd::{Context, JobError, Location, Rdd, ReadOptions, Row, ThreadOptions, Threads};
 use tempfile::{TempDir, tempdir};
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, rdd::Row, serde::Serialize)]
 pub(crate) struct Sale {
     town: String,
     cents: i64,
@@ -64,7 +63,7 @@ impl Format {
         Self::Parquet,
     ];
 
-    fn save<T: Data>(self, rows: &Rdd<T>, location: Location) -> Result<(), JobError> {
+    fn save<T: Row>(self, rows: &Rdd<T>, location: Location) -> Result<(), JobError> {
         match self {
             Self::Csv => rows.save_as_csv(location),
             Self::JsonLines => rows.save_as_json_lines(location),
@@ -73,7 +72,7 @@ impl Format {
         }
     }
 
-    fn read<T: Data>(self, location: Location) -> Result<Vec<T>, Box<dyn std::error::Error>> {
+    fn read<T: Row>(self, location: Location) -> Result<Vec<T>, Box<dyn std::error::Error>> {
         let (context, options) = (Context::local(2)?, ReadOptions::default().partitions(5));
         let rows = match self {
             Self::Csv => context.read_csv_with(location, &rdd::CsvFormat::default(), &options),
@@ -116,7 +115,7 @@ fn check_round_trip(format: Format, locate: LocateFn<'_>) {
 }
 
 fn check_partition_columns(format: Format, locate: LocateFn<'_>) {
-    #[derive(Clone, Debug, Serialize, Deserialize)]
+    #[derive(Clone, Debug, rdd::Row)]
     struct Row {
         day: u8,
         shop: Option<String>,
@@ -335,7 +334,7 @@ fn only_none_is_saved_as_null_in_json() {
     assert_eq!(round_trip(row.clone()), Ok(vec![row]));
     for (value, message) in [
         (Some(f32::NAN), "JSON has no NaN"),
-        (Some(f32::NEG_INFINITY), "JSON has no -inf"),
+        (Some(f32::NEG_INFINITY), "JSON has no NaN or infinity"),
         (None, "Option::flatten"),
     ] {
         assert_fails(round_trip(Some(vec![Some(value)])), message);

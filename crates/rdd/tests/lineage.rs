@@ -104,7 +104,7 @@ fn partition_of_more_than_twice_the_average_size_is_sampled_again() {
 
 #[test]
 fn join_clones_only_the_matching_values_of_a_shuffle() {
-    #[derive(serde::Serialize, serde::Deserialize)]
+    #[derive(rdd::Row)]
     struct Value(u64);
     impl Clone for Value {
         fn clone(&self) -> Self {

@@ -2,16 +2,12 @@
 //! lineages.
 #![cfg(feature = "threads")]
 
-mod exact_values;
-
 use std::process::Command;
 use std::sync::Arc;
 
-use rdd::internal::block::{decode, encode};
 use rdd::operators::Order;
-use rdd::{Context, Data, Rdd, StorageLevel, ThreadOptions, Threads};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use rdd::{Context, Rdd, Serde, StorageLevel, ThreadOptions, Threads};
+use serde_json::json;
 
 fn threads(bytes: usize) -> Arc<Threads> {
     let options = ThreadOptions {
@@ -222,92 +218,18 @@ fn long_a_million_small_blocks_stay_within_twice_the_budget() {
 
 #[test]
 fn json_values_survive_a_spill() {
-    let rows: Vec<(u64, Value)> = (0..100)
-        .map(|n| (n, json!({"id": n, "tags": [null, -1.5, "a"]})))
+    let rows: Vec<_> = (0..100)
+        .map(|n| {
+            (
+                n,
+                Serde::new(&json!({"id": n, "tags": [null, -1.5, "a"]})).unwrap(),
+            )
+        })
         .collect();
     let moved = with_budget(1_000)
         .parallelize(rows.clone(), 2)
         .partition_by(1);
     assert_eq!(moved.collect(), Ok(rows));
-}
-
-#[test]
-fn serde_attributes_survive_encoding() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    #[serde(untagged)]
-    enum Untagged {
-        Number(u64),
-        Text(String),
-    }
-
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    enum Row {
-        Plain(u64),
-        Untagged(Untagged),
-        Skipping {
-            #[serde(default, skip_serializing_if = "Option::is_none")]
-            first: Option<u8>,
-            rest: Vec<u8>,
-        },
-        Flat {
-            #[serde(flatten)]
-            rest: Value,
-        },
-    }
-
-    fn round_trip<T: Data + PartialEq + std::fmt::Debug>(values: &[T], magic: &[u8]) {
-        let bytes = encode(values);
-        assert_eq!(decode::<T>(&bytes).as_deref(), Ok(values));
-        assert!(bytes.starts_with(magic));
-    }
-
-    round_trip(&[Row::Plain(1)], b"RDB1");
-    for row in [
-        Row::Untagged(Untagged::Text("x".repeat(5_000))),
-        Row::Skipping {
-            first: None,
-            rest: vec![0],
-        },
-        Row::Flat {
-            rest: json!({"a": 1}),
-        },
-    ] {
-        round_trip(&[Row::Plain(1), row], b"RDB3");
-    }
-}
-
-#[test]
-fn spill_refuses_value_that_does_not_round_trip() {
-    #[derive(Clone, Serialize, Deserialize)]
-    #[serde(untagged)]
-    enum Cell {
-        Float(f64),
-        Int(i64),
-    }
-
-    let cells = (0..500).map(|n| {
-        if n < 400 {
-            Cell::Float(0.5)
-        } else {
-            Cell::Int(n)
-        }
-    });
-    let moved = with_budget(1).parallelize(cells, 1).repartition(2);
-    let error = moved.count().unwrap_err().to_string();
-    assert!(error.contains("read as another value"), "{error}");
-}
-
-#[test]
-fn unreadable_type_is_named_when_it_spills() {
-    #[derive(Clone, Serialize, Deserialize)]
-    struct WriteOnly {
-        #[serde(skip_serializing)]
-        _field: u64,
-    }
-
-    let rows = with_budget(1).parallelize([(1u64, WriteOnly { _field: 1 })], 1);
-    let error = rows.partition_by(1).count().unwrap_err().to_string();
-    assert!(error.contains("WriteOnly) cannot be read back"), "{error}");
 }
 
 #[test]

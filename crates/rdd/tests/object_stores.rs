@@ -13,13 +13,13 @@ use crate::datasets::{assert_fails, check_storage};
 fn check_store(objects: &Objects) {
     check_storage(&|name| objects.location(name));
     let context = Context::local(2).unwrap();
-    let text = |name| context.text_object(objects, name, 3);
+    let text = |name| context.text_file(objects.location(name), 3);
 
     // This data is large enough to need a multipart upload, and several range requests per split.
     let lines: Vec<_> = (0..9).map(|n| n.to_string().repeat(1 << 20)).collect();
     context
         .parallelize(lines.clone(), 1)
-        .save_as_text_objects(objects, "large")
+        .save_as_text_file(objects.location("large"))
         .unwrap();
     assert!(text("large").collect().unwrap() == lines);
     assert_fails(text("large/{.*,_I*}").count(), "no file matches");
@@ -44,7 +44,7 @@ fn check_store(objects: &Objects) {
     assert!(text("late").count().is_err());
     context
         .parallelize([1], 1)
-        .save_as_text_objects(objects, "late")
+        .save_as_text_file(objects.location("late"))
         .unwrap();
     objects.write("late/.attempt-2", b"late\n").unwrap();
     assert_eq!(text("late").collect().unwrap(), ["1"]);
@@ -87,10 +87,10 @@ fn long_s3_holds_committed_datasets() {
 fn literal_and_legacy_encoded_keys_are_readable() {
     let (directory, context) = (tempfile::tempdir().unwrap(), Context::local(1).unwrap());
     let (objects, path) = (in_directory(&directory), |name| directory.path().join(name));
-    let text = |name| context.text_object(&objects, name, 1);
+    let text = |name| context.text_file(objects.location(name), 1);
     fs::write(path("münchen [1].log"), "new").unwrap();
     text("münchen [1].log")
-        .save_as_text_objects(&objects, "zürich")
+        .save_as_text_file(objects.location("zürich"))
         .unwrap();
     assert_eq!(fs::read(path("zürich/part-00000")).unwrap(), b"new\n");
 

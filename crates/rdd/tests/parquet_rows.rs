@@ -1,4 +1,4 @@
-//! Tests reading and writing Parquet as serde types.
+//! Tests reading and writing Parquet.
 #![cfg(all(feature = "threads", feature = "parquet"))]
 
 mod conditions;
@@ -7,7 +7,6 @@ mod integrity;
 mod peers;
 mod reading;
 mod saving;
-mod spellings;
 mod whole_columns;
 
 use std::collections::BTreeMap;
@@ -16,24 +15,16 @@ use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use rdd::arrow_array::{
+use arrow_array::{
     Array, ArrayRef, Decimal128Array, Int32Array, RecordBatch, StringArray,
     TimestampMillisecondArray,
 };
-use rdd::parquet::arrow::ArrowWriter;
-use rdd::parquet::basic::{BrotliLevel, Compression, GzipLevel, ZstdLevel};
-use rdd::parquet::file::properties::WriterProperties;
-use rdd::{BadRows, Context, Data, ReadOptions};
-use serde::{Deserialize, Serialize};
+use parquet::arrow::ArrowWriter;
+use parquet::basic::{BrotliLevel, Compression, GzipLevel, ZstdLevel};
+use parquet::file::properties::WriterProperties;
+use rdd::{BadRows, Context, ReadOptions, Row};
 
 use crate::datasets::{Sale, assert_fails, numbered_files, sale};
-
-/// A row whose fields serde buffers.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Flattened<T> {
-    #[serde(flatten)]
-    inner: T,
-}
 
 /// Returns a Parquet file with 100 rows in ten row groups. The integer columns are null in row 57.
 fn file(names: &[&str], compression: Compression) -> Vec<u8> {
@@ -87,14 +78,14 @@ fn parse<T: FromStr<Err: Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
 
-fn read_with<T: Data>(path: impl AsRef<Path>, options: &ReadOptions) -> Result<Vec<T>, String> {
+fn read_with<T: Row>(path: impl AsRef<Path>, options: &ReadOptions) -> Result<Vec<T>, String> {
     let rows = Context::local(1).unwrap().read_parquet_with(path, options);
     rows.map_err(|error| error.to_string())?
         .collect()
         .map_err(|error| error.to_string())
 }
 
-fn read_files<T: Data>(files: &[Vec<u8>]) -> Result<Vec<T>, String> {
+fn read_files<T: Row>(files: &[Vec<u8>]) -> Result<Vec<T>, String> {
     read_with(numbered_files(files).path(), &ReadOptions::default())
 }
 
@@ -141,16 +132,9 @@ fn mismatched_columns_are_rejected() {
         "town",
     );
     assert_fails(
-        context
-            .read_parquet_with::<(i32, i32)>(&directory, &options)
-            .unwrap()
-            .count(),
+        context.read_parquet_with::<(i32, i32)>(&directory, &options),
         "differ",
     );
-    let first = context.parquet_files([&directory], &[], |batch| {
-        vec![batch.schema().field(0).name().clone()]
-    });
-    assert_eq!(first.unwrap().collect().unwrap(), ["id"; 20]);
     assert_fails(
         context
             .read_parquet::<Sale>(&numbered_files(&[""]))
@@ -172,7 +156,7 @@ fn timestamps_with_a_zone_are_read_in_utc() {
 
 #[test]
 fn nested_values_are_saved_and_read_back() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     enum Payment {
         Cash,
         Card,
@@ -200,9 +184,9 @@ fn nested_values_are_saved_and_read_back() {
 
 #[test]
 fn int96_timestamps_of_spark_do_not_wrap() {
-    use rdd::parquet::data_type::{Int96, Int96Type};
-    use rdd::parquet::file::writer::SerializedFileWriter;
-    use rdd::parquet::schema::parser::parse_message_type;
+    use parquet::data_type::{Int96, Int96Type};
+    use parquet::file::writer::SerializedFileWriter;
+    use parquet::schema::parser::parse_message_type;
 
     let schema = parse_message_type("message row { required int96 until; }").unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -229,19 +213,8 @@ fn int96_timestamps_of_spark_do_not_wrap() {
 }
 
 #[test]
-fn shifted_columns_and_nested_nulls_are_refused() {
+fn nested_nulls_are_refused() {
     let (context, directory) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
-    for (name, columns) in [("a", &["id", "cents"][..]), ("b", &["cents"])] {
-        std::fs::write(
-            directory.path().join(name),
-            file(columns, Compression::SNAPPY),
-        )
-        .unwrap();
-    }
-    let error = context
-        .parquet_files([directory.path()], &[], |_| vec![()])
-        .unwrap_err();
-    assert!(error.to_string().contains("name the columns"), "{error}");
     let rows = context.parallelize([(f64::NAN, Some(None::<u8>))], 1);
     let error = rows
         .save_as_parquet_rows(directory.path().join("out"))

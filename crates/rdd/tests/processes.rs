@@ -49,7 +49,7 @@ const TESTS: [Test; 7] = [
 fn main() {
     serve_if_worker(|context| {
         rdd::internal::runner::collect_job(
-            &build_sum_job(context, control_directory(parent_id())).0,
+            &build_sum_job(context, &control_directory(parent_id())).0,
         )
     });
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -151,7 +151,7 @@ fn run(fault: Option<&str>) -> (RunCounters, String) {
     }
     let processes = Arc::new(Processes::new(options).expect("a directory"));
     let context = Context::new(processes.clone(), 1);
-    let (sums, mapped) = build_sum_job(&context, control_directory.clone());
+    let (sums, mapped) = build_sum_job(&context, &control_directory);
     let found = sums.collect().expect("sums");
     let mut expected = BTreeMap::new();
     (0..VALUE_COUNT).for_each(|n| *expected.entry(n % 10).or_insert(0) += n);
@@ -174,22 +174,23 @@ fn run(fault: Option<&str>) -> (RunCounters, String) {
 /// accumulator counts the mapped values.
 fn build_sum_job(
     context: &Context,
-    control_directory: PathBuf,
+    control_directory: &Path,
 ) -> (Rdd<(u64, u64)>, Accumulator<i64>) {
-    let at_reduce = control_directory.clone();
+    let at_reduce = control_directory.to_owned();
     let keep = [("keep-1", 1), ("keep-2", 2), ("keep-early", 2)]
         .into_iter()
         .find_map(|(sign, copies)| control_directory.join(sign).exists().then_some(copies));
     let mapped = context.counter();
-    let in_tasks = mapped.clone();
-    let mut pairs = context.parallelize(0..VALUE_COUNT, 4).map(move |n| {
+    let numbers = context.parallelize(0..VALUE_COUNT, 4);
+    let numbers = numbers.with((&keep, &at_reduce, &mapped));
+    let mut pairs = numbers.map(|(keep, control_directory, in_tasks), n| {
         if keep.is_some() && n % (VALUE_COUNT / 4) == 0 {
-            record_partition(&control_directory, n / (VALUE_COUNT / 4));
+            record_partition(control_directory, n / (VALUE_COUNT / 4));
         }
         if n == VALUE_COUNT - 1 {
             for (sign, signal) in [("stop", "STOP"), ("kill", "KILL")] {
                 if control_directory.join(sign).exists()
-                    && claim_first_call(&control_directory, signal)
+                    && claim_first_call(control_directory, signal)
                 {
                     signal_self(signal);
                 }

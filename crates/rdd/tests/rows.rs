@@ -1,9 +1,9 @@
-//! No result depends on the memory budget or on the process. Derived rows keep that rule, and other
-//! types keep it, fail, or give a warning.
+//! No result depends on the memory budget or on the process.
 #![cfg(all(feature = "threads", feature = "processes"))]
 
 mod contract;
-mod plain;
+mod conversions;
+mod derive;
 mod typed;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -11,7 +11,9 @@ use std::fmt::Debug;
 
 use fastrand::Rng;
 use rdd::operators::Order;
-use rdd::{Context, Data, JobError, Rdd, Row, StorageLevel};
+use rdd::{
+    Context, Date, Decimal, JobError, Label, Rdd, Row, Serde, StorageLevel, Text, Timestamp,
+};
 
 use crate::memory::with_budget;
 use crate::workers::{collect_case, processes, rerun_in_child_process};
@@ -21,10 +23,11 @@ const ROWS: u64 = 120;
 /// The number of kinds of job in [`buffering_job`].
 const BUFFERS: u64 = 3;
 /// The number of kinds of job in [`any_job`].
-const JOBS: u64 = 7;
+const JOBS: u64 = 9;
 
-/// Makes a row from a seed.
-type MakeRow<T> = fn(&mut Rng) -> T;
+/// Makes a row from a seed. It is no function pointer, so a closure that uses it captures nothing.
+trait MakeRow<T>: Fn(&mut Rng) -> T + Copy + Send + Sync + 'static {}
+impl<T, F: Fn(&mut Rng) -> T + Copy + Send + Sync + 'static> MakeRow<T> for F {}
 /// Moves the pairs in a way that the seed chooses.
 type Move<T> = fn(&Rdd<(u64, T)>, u64) -> Rdd<(u64, T)>;
 
@@ -35,7 +38,7 @@ fn warnings_of_child() -> Option<String> {
 }
 
 /// Passes the pairs through a shuffle, a sort or the disk.
-fn buffering_job<T: Data>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
+fn buffering_job<T: Row>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
     match seed % BUFFERS {
         0 => pairs.partition_by(2),
         1 => pairs.sort_within_partitions(Order::Descending, |pair| pair.0),
@@ -43,7 +46,7 @@ fn buffering_job<T: Data>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
     }
 }
 
-fn any_job<T: Data>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
+fn any_job<T: Row>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
     let keys = pairs.map_values(|_| ());
     match seed % JOBS {
         0 => pairs.reduce_by_key(2, |a, _| a),
@@ -52,16 +55,21 @@ fn any_job<T: Data>(pairs: &Rdd<(u64, T)>, seed: u64) -> Rdd<(u64, T)> {
             .left_outer_join(pairs, 2)
             .flat_map_values(|both| both.1),
         3 => keys.broadcast_join(pairs).map_values(|both| both.1),
+        // `map` lets the left side stream past the right one.
+        4 => keys
+            .join(pairs, keys.num_partitions())
+            .map(|(key, both)| (key, both.1)),
+        5 => pairs.map_partitions(|rows| rows),
         _ => buffering_job(pairs, seed),
     }
 }
 
 /// Returns a row for each number below [`ROWS`], as text. `Debug` also shows scales, offsets and
 /// the sign of zero, unlike `==`.
-fn job<T: Data + Debug>(
+fn job<T: Row + Debug>(
     context: &Context,
     seed: u64,
-    row: MakeRow<T>,
+    row: impl MakeRow<T>,
     moved: Move<T>,
 ) -> Rdd<(u64, String)> {
     let partitions = Rng::with_seed(seed).usize(1..4);
@@ -70,16 +78,16 @@ fn job<T: Data + Debug>(
     moved(&pairs, seed).map_values(|row| format!("{row:?}"))
 }
 
-fn expected<T: Debug>(seed: u64, row: MakeRow<T>) -> BTreeMap<u64, String> {
+fn expected<T: Debug>(seed: u64, row: impl MakeRow<T>) -> BTreeMap<u64, String> {
     let text = |n| format!("{:?}", row(&mut Rng::with_seed(seed * ROWS + n)));
     (0..ROWS).map(|n| (n, text(n))).collect()
 }
 
 /// Runs the jobs of `seeds` on processes, with a large budget and with tiny ones. Returns whether
 /// each of these runs gave the expected rows.
-fn outcomes<T: Data + Debug>(
+fn outcomes<T: Row + Debug>(
     seeds: u64,
-    row: MakeRow<T>,
+    row: impl MakeRow<T>,
     moved: Move<T>,
 ) -> Vec<Result<bool, JobError>> {
     let mut outcomes = Vec::new();
@@ -98,7 +106,7 @@ fn outcomes<T: Data + Debug>(
     outcomes
 }
 
-fn assert_exact_without_warning<T: Data + Debug>(row: MakeRow<T>, moved: Move<T>) {
+fn assert_exact_without_warning<T: Row + Debug>(row: impl MakeRow<T>, moved: Move<T>) {
     if let Some(warnings) = warnings_of_child() {
         return assert_eq!(warnings, "");
     }
@@ -189,4 +197,48 @@ fn derived_rows_survive_checkpoints() {
         format!("{:?}", stored.collect().unwrap()),
         format!("{rows:?}")
     );
+}
+
+#[derive(Clone, Debug, Row)]
+struct Cheap {
+    text: Text,
+    label: Option<Label>,
+    day: Date,
+    time: Timestamp,
+    price: Decimal,
+}
+
+fn cheap(rng: &mut Rng) -> Cheap {
+    Cheap {
+        text: text(rng).into(),
+        label: rng.bool().then(|| text(rng).repeat(rng.usize(..9)).into()),
+        day: Date::from_days(rng.i32(..)),
+        time: Timestamp::from_micros(rng.i64(..)),
+        price: Decimal::new(rng.i64(..), rng.u8(..=38)),
+    }
+}
+
+#[test]
+fn the_field_types_of_rdd_are_exact() {
+    assert_exact_without_warning(cheap, any_job);
+}
+
+#[test]
+fn a_skipped_field_of_a_serde_type_is_reset_in_every_run() {
+    #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+    struct Foreign {
+        id: u32,
+        #[serde(skip)]
+        is_refund: bool,
+    }
+    let row = |rng: &mut Rng| {
+        let wrapped = Serde::new(&Foreign {
+            id: rng.u32(..),
+            is_refund: true,
+        })
+        .unwrap();
+        assert!(!wrapped.is_refund);
+        (wrapped, vec![cheap(rng)])
+    };
+    assert_exact_without_warning(row, any_job);
 }

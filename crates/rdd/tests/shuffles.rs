@@ -3,13 +3,11 @@
 #![cfg(feature = "threads")]
 
 use std::cmp::Reverse;
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rdd::operators::Order;
-use rdd::{Context, Data, Key, Rdd};
-use serde::{Deserialize, Serialize};
+use rdd::{Context, Rdd};
 
 use crate::memory::with_budget;
 
@@ -81,7 +79,7 @@ fn joins_match_nested_loops_with_any_budget() {
 
 #[test]
 fn sorts_of_strings_are_stable_and_follow_the_order_of_the_key() {
-    fn check<K: Key + Ord>(key: fn(&(String, u64)) -> K) {
+    fn check<K: rdd::SortKey + Ord>(key: fn(&(String, u64)) -> K) {
         // These parts produce long common prefixes, zero bytes, and strings that are prefixes of
         // other strings.
         let parts = ["", "\0", "a", "ü", "https://example.org/", "\u{10ffff}"];
@@ -150,47 +148,6 @@ fn sort_computes_random_input_once_and_balances_any_input() {
         assert!(partitions.concat() == sorted((0..ROW_COUNT as u64).map(key)));
         assert_eq!(computed.load(Ordering::Relaxed) / ROW_COUNT, passes);
     }
-}
-
-#[test]
-fn in_memory_shuffle_preserves_skipped_fields() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Skipping {
-        name: String,
-        number: u32,
-        #[serde(skip)]
-        in_padding: bool,
-    }
-
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Sometimes {
-        #[serde(default, skip_serializing_if = "is_secret")]
-        name: String,
-    }
-
-    fn is_secret(name: &str) -> bool {
-        name == "7000"
-    }
-
-    fn check<T: Data + PartialEq + Debug>(row: fn(u32) -> T) {
-        let rows = Vec::from_iter((0..8_000).map(row));
-        let moved = with_budget(1 << 30)
-            .parallelize(rows.clone(), 1)
-            .repartition(1);
-        // The second action reads the same blocks.
-        for _ in 0..2 {
-            assert!(moved.collect().unwrap() == rows);
-        }
-    }
-
-    check(|number| Skipping {
-        name: String::new(),
-        number,
-        in_padding: number > 5,
-    });
-    check(|number| Sometimes {
-        name: number.to_string(),
-    });
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::{env, thread};
 
 use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
 use rdd::internal::runner::collect_job;
-use rdd::{Context, Data, JobError, Rdd};
+use rdd::{Context, JobError, Rdd, Row};
 
 /// Reruns the current test alone in a child process. Returns the child's output in the parent, and
 /// `None` in the child.
@@ -39,7 +39,7 @@ pub(crate) fn processes() -> Context {
 
 /// Builds and collects the dataset for `case`. A test must pass the same `build` to every call,
 /// because workers never get past the first call.
-pub(crate) fn collect_case<T: Data>(
+pub(crate) fn collect_case<T: Row>(
     context: &Context,
     case: u64,
     build: impl Fn(&Context, u64) -> Rdd<T>,
@@ -72,18 +72,17 @@ fn other_actions_are_rejected() {
         return;
     }
     let numbers = |context: &Context| context.parallelize(1..=4u64, 2);
-    serve_if_worker(|context| numbers(context).job(|all| all.iter().sum::<u64>()));
+    let sum = |all: Vec<u64>| all.iter().sum::<u64>();
+    serve_if_worker(|context| numbers(context).job(sum));
     let numbers = numbers(&processes());
     for error in [
         numbers.count().err(),
         numbers.collect().err(),
-        numbers.run(|_| 0i64).err(),
+        numbers.run(|all| all[0]).err(),
     ] {
         assert!(error.unwrap().to_string().contains("another action"));
     }
-    let error = numbers.run(|all| all[0]).unwrap_err().to_string();
-    assert!(error.contains("has other results"), "{error}");
-    assert_eq!(numbers.run(|all| all[0] + all[1]), Ok(vec![3, 7]));
+    assert_eq!(numbers.run(sum), Ok(vec![3, 7]));
 }
 
 #[cfg(unix)]

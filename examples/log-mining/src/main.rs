@@ -110,13 +110,13 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
     let prepared = context.on_driver(|| prepare().map_err(|error| format!("{error:#}")));
     let (path, plain) = prepared.map_err(anyhow::Error::msg)?;
     let read = context.accumulator(0u64, |sum, lines| *sum += lines);
-    let counted = read.clone();
     let errors = context
-        .text_lines(path, args.partitions as usize, move |line| {
-            counted.add(1);
-            (line::is_error(line) == Some(true)).then(|| line.to_owned())
+        .text_file(path, args.partitions as usize)
+        .with(&read)
+        .filter(|read, line| {
+            read.add(1);
+            line::is_error(line) == Some(true)
         })
-        .flat_map(|line| line)
         .set_name("errors")
         .persist_copies(StorageLevel::MemoryOnly, args.copies);
     writeln!(stdout(), "{}", errors.to_debug_string())?;

@@ -96,7 +96,7 @@ fn words(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Shows a task in the timeline, and passes its rows on.
-fn report<T>(verb: &str, partition: usize, rows: Vec<T>) -> Vec<T> {
+fn report<T>(verb: &str, partition: usize, rows: T) -> T {
     let worker = format!("worker {}", std::process::id());
     event(worker, format!("{verb} partition {partition}"));
     rows

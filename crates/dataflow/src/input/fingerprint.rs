@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Identifies a file and the first bytes of its contents. Only `DirectoryLines` creates these, and
 /// a [`SplitSource`](crate::SplitSource) that wraps it can pass them on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub struct Fingerprint {
     /// Stays the same if the file is renamed, linked or written, but not if it is copied.
     pub(crate) file: u64,

@@ -17,6 +17,7 @@ use crate::time::split::LatestRecord;
 use crate::{TaskError, Time};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct ListedSplit {
     pub(crate) identity: SplitIdentity,
     pub(crate) task: u32,
@@ -28,6 +29,7 @@ pub(crate) struct ListedSplit {
 
 /// All splits that the lister knows. A task may skip any listing.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct Listing {
     /// Counts the listings of the run, from 1.
     pub(crate) number: u64,

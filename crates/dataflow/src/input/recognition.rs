@@ -23,6 +23,7 @@ pub(crate) trait Listable: Send {
 
 /// How a split is recognized in later listings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct SplitIdentity {
     pub(crate) name: String,
     /// The further names that links have given it. A copy of a hard link is a file of its own.

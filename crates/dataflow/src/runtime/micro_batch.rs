@@ -18,7 +18,7 @@ use chandy_lamport::manifest::{File, Part};
 use chandy_lamport::recovery::{RestorePlan, plan};
 use chandy_lamport::state::upgrade_state_file;
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage};
-use rdd::JobError;
+use rdd::{JobError, Serde};
 
 use super::activity::Activity;
 use super::snapshot_metrics::{SnapshotMetrics, keep_recent, publish_state_size};
@@ -136,7 +136,9 @@ impl MicroBatch {
         ));
         let mut own_result = None;
         // A worker needs the result to replay the program up to a later job. It gets a plain copy.
-        let copy = self.context.drive(
+        // Each batch compares the fingerprint of the captured plan with the driver's.
+        let copy = rdd::internal::drive_unchecked(
+            &self.context,
             |context, batch| plan.dataset(context, batch),
             |compute| match own_result.insert(self.run_batches(&plan, storage, compute, stopper)) {
                 Ok(report) => Ok((
@@ -289,7 +291,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             }
             for file in &part.state {
                 stored.state.push(if self.plan.storage.is_some() {
-                    StateFile::Stored(file.clone(), part.groups.clone())
+                    StateFile::stored(file, part.groups.clone())?
                 } else {
                     let bytes = self.storage.read(&file.name).map_err(batch_error)?;
                     let bytes = bytes.ok_or(TaskError::Snapshot)?.into();
@@ -387,13 +389,17 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             };
             for (number, file) in (0..).zip(&mut stored.state) {
                 let file = match file {
-                    StateFile::Inline(_, Some(file)) => file.clone(),
+                    StateFile::Inline(_, Some(file)) => File::clone(file),
                     StateFile::Inline(bytes, written) => {
                         let name = File::state_name(task, id, number);
                         self.storage.put(&name, bytes).map_err(batch_error)?;
-                        written.insert(File::of(name, id, bytes)).clone()
+                        let file = File::of(name, id, bytes);
+                        *written = Some(Serde::new(&file).map_err(batch_error)?);
+                        file
                     }
-                    StateFile::Stored(file, _) if attempt_files.remove(&file.name) => file.clone(),
+                    StateFile::Stored(file, _) if attempt_files.remove(&file.name) => {
+                        File::clone(file)
+                    }
                     StateFile::Stored(file, _) => return Err(not_shared("the driver", &file.name)),
                 };
                 if file.since == id.0 {

@@ -19,6 +19,7 @@ pub(crate) struct TimeBounds {
 
 /// The timestamp of the latest record that has been read, and when that happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct LatestRecord {
     time: Time,
     read_at: Option<Time>,
@@ -27,6 +28,7 @@ pub(crate) struct LatestRecord {
 /// The idle timers of a task's splits. `MicroBatch` carries them from one batch to the next. They
 /// are not in snapshots, because the time without a running job is no idle time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "micro-batch", derive(rdd::Row))]
 pub(crate) struct IdleTimers {
     /// When the task last computed a watermark.
     pub(crate) computed_at: Option<Time>,

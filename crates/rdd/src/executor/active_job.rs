@@ -163,10 +163,7 @@ impl<'a, B> ActiveJob<'a, B> {
                 .shows_progress()
                 .then(ProgressLine::if_terminal)
                 .flatten(),
-            outcome: job
-                .closure_checks()
-                .earlier_divergence(job.lineage())
-                .map(Err),
+            outcome: job.closures().check().err().map(Err),
         };
         // Parent stages come first in the plan, so a stale output also invalidates the outputs
         // derived from it.

@@ -8,8 +8,7 @@ use twox_hash::XxHash3_64;
 
 use super::{AccumulatorUpdates, Completion, TaskFailure, TaskOutput, combine_digests};
 use crate::data::ShuffleId;
-use crate::plan::closure_check::Samples;
-use crate::plan::job::{Job, JobError};
+use crate::plan::job::Job;
 use crate::scheduler::StageId;
 use crate::storage::block::Block;
 use crate::storage::block_file;
@@ -21,7 +20,6 @@ use crate::storage::task::{TaskEnv, TaskError};
 pub(crate) struct TaskReport<B> {
     output: ReportedOutput<B>,
     updates: ByteBuf,
-    samples: Vec<Samples>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,33 +53,17 @@ impl<B> TaskReport<B> {
                            the context of the dataset";
             return Err(TaskFailure::Permanent(message.to_owned()));
         }
-        // A skipped field only warns. It is often a cache, which the next process fills again.
-        Output::have_skipped_fields(&outputs);
         let output = if let Some(shuffle) = job.shuffle(stage) {
             let (blocks, digest) = store(shuffle, &outputs)?;
             ReportedOutput::Shuffle(blocks, digest)
         } else {
-            let bytes = outputs[0].try_bytes().map_err(TaskError::encoding)?;
-            ReportedOutput::Result(bytes.into())
+            ReportedOutput::Result(outputs[0].bytes().into())
         };
         drop(outputs);
         Ok(Self {
             output,
             updates: updates.encode().into(),
-            samples: job.closure_checks().take_samples(),
         })
-    }
-
-    /// Reruns closures on the worker's sample inputs, and fails if the results differ from the
-    /// worker's.
-    pub(crate) fn verify(&self, job: &Job) -> Result<(), JobError> {
-        if self.samples.is_empty() {
-            return Ok(());
-        }
-        job.with_stack({
-            let samples = &self.samples;
-            move || job.closure_checks().verify(samples)
-        })?
     }
 
     #[cfg(all(unix, feature = "cluster"))]

@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 
+use crate::Row;
 use crate::files::file_system::invalid_data;
 use crate::files::listing::InputFile;
 use crate::files::text_input::TextInput;
@@ -18,6 +18,9 @@ use crate::storage::task::Halt;
 
 /// Counts the rows that readers have skipped, and finds them again. A row is counted once, even if
 /// several jobs read it.
+///
+/// An action still fails if all rows of an input are bad, or more than [`Self::at_most`] allows. A
+/// save then publishes nothing.
 ///
 /// ```
 /// # let (context, directory) = (rdd::Context::local(2)?, tempfile::tempdir()?);
@@ -33,17 +36,55 @@ use crate::storage::task::Halt;
 #[derive(Clone)]
 pub struct BadRows {
     context: Context,
+    pub(super) limit: Option<u64>,
     counts: Accumulator<BadRowCounts>,
     /// For each reader, a function that creates the dataset of its bad rows.
     readers: Arc<Mutex<Vec<FindBadRows>>>,
 }
 
 /// Counts by reader and partition.
-type BadRowCounts = BTreeMap<(usize, usize), u64>;
+type BadRowCounts = BTreeMap<(usize, usize), Tally>;
 type FindBadRows = Box<dyn Fn(&Context) -> Rdd<BadRow> + Send + Sync>;
 
+/// The rows that a task has read.
+#[derive(Clone, Copy, Debug, Default, Row)]
+pub(super) struct Tally {
+    pub(super) good: u64,
+    pub(super) bad: u64,
+}
+
+/// The counts of one reader.
+#[derive(Clone)]
+pub(super) struct Counter {
+    reader: usize,
+    counts: Accumulator<BadRowCounts>,
+}
+
+impl Counter {
+    pub(super) fn report(&self, partition: usize, tally: Tally) {
+        self.counts.add([((self.reader, partition), tally)].into());
+    }
+
+    /// Returns what is wrong if too many of the rows that were read so far are bad.
+    pub(super) fn judge(&self, partitions: usize, limit: Option<u64>) -> Option<String> {
+        let counts = self.counts.value();
+        let own = counts.range((self.reader, 0)..(self.reader + 1, 0));
+        let tallies = Vec::from_iter(own.map(|(_, tally)| tally));
+        let bad: u64 = tallies.iter().map(|tally| tally.bad).sum();
+        let are_all_bad = tallies.len() == partitions && tallies.iter().all(|it| it.good == 0);
+        let problem = match limit {
+            Some(limit) if bad > limit => format!("{bad} rows are bad, and at most {limit} may be"),
+            None if bad > 0 && are_all_bad => format!("all {bad} rows are bad"),
+            _ => return None,
+        };
+        Some(format!(
+            "{problem}: see their reasons in BadRows::rows, or allow them with BadRows::at_most"
+        ))
+    }
+}
+
 /// A row that a reader could not convert.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Row)]
 #[non_exhaustive]
 pub struct BadRow {
     /// The path of its file.
@@ -63,19 +104,28 @@ impl BadRows {
         let merge = |all: &mut BadRowCounts, new: BadRowCounts| {
             for (partition, count) in new {
                 let known = all.entry(partition).or_default();
-                *known = count.max(*known);
+                known.good = count.good.max(known.good);
+                known.bad = count.bad.max(known.bad);
             }
         };
         Self {
             context: context.clone(),
+            limit: None,
             counts: context.accumulator(BadRowCounts::new(), merge),
             readers: Arc::default(),
         }
     }
 
+    /// Sets how many rows of each input may be bad. It applies to readers that are created later.
+    #[must_use]
+    pub fn at_most(mut self, rows: u64) -> Self {
+        self.limit = Some(rows);
+        self
+    }
+
     /// Returns the number of bad rows in the input that actions have read so far.
     pub fn count(&self) -> u64 {
-        self.counts.value().values().sum()
+        self.counts.value().values().map(|tally| tally.bad).sum()
     }
 
     /// Returns the bad rows of all datasets that have been created with this counter, to save or
@@ -87,12 +137,14 @@ impl BadRows {
         all.unwrap_or_else(|| self.context.parallelize([], 1))
     }
 
-    /// Registers a reader. Its tasks pass their partition and their count to the returned function.
-    pub(super) fn add_reader(&self, find: FindBadRows) -> impl Fn(usize, u64) + use<> {
+    /// Registers a reader.
+    pub(super) fn add_reader(&self, find: FindBadRows) -> Counter {
         let mut readers = self.readers.lock();
-        let (reader, counts) = (readers.len(), self.counts.clone());
         readers.push(find);
-        move |partition, count| counts.add([((reader, partition), count)].into())
+        Counter {
+            reader: readers.len() - 1,
+            counts: self.counts.clone(),
+        }
     }
 }
 

@@ -3,22 +3,22 @@
 //! A checkpoint consists of one block per partition and a manifest that lists the blocks. Each
 //! block's name includes its digest. The manifest is written last and commits the checkpoint.
 
-use std::any::type_name;
+mod migration;
+mod node;
+
 use std::io;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use crate::data::Data;
+use crate::Row;
+use crate::files::file_system::invalid_data;
 use crate::files::save::random_name;
 use crate::plan::context::Context;
 use crate::plan::job::{Job, JobError};
 use crate::plan::partitioner::PartitionerId;
 use crate::plan::rdd::Rdd;
+use crate::row::schema::Schema;
 use crate::storage::batch::in_batches;
-use crate::storage::block::{
-    Block, BlockError, check, codec_error, decode, digest, encode, encode_checkpoint, has_schema,
-};
+use crate::storage::block::{Block, BlockError, Format, check_any_format, digest, encode};
 use crate::storage::output::Output;
 use crate::storage::task::{TaskContext, TaskError};
 
@@ -47,14 +47,34 @@ pub trait Storage: Send + Sync {
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// What a checkpoint says about the type of its elements.
+#[derive(Clone, Debug, Row)]
+enum Element {
+    Schema(Schema),
+    /// The path of the Rust type, as earlier releases stored it.
+    Path(String),
+}
+
+#[derive(Clone, Debug, Row)]
 struct Manifest {
-    element: String,
+    element: Element,
     /// The digest of each partition's block.
     digests: Vec<u64>,
 }
 
 impl Manifest {
+    fn decode_any(bytes: &[u8]) -> Result<Vec<Self>, BlockError> {
+        let block = check_any_format(bytes)?;
+        if block.format == Format::Rows {
+            return block.decode();
+        }
+        let with_path = |(path, digests)| Self {
+            element: Element::Path(path),
+            digests,
+        };
+        Ok(block.decode()?.into_iter().map(with_path).collect())
+    }
+
     fn read(storage: &dyn Storage, name: &str) -> Result<Self, JobError> {
         let failed = |message: String| JobError::Checkpoint {
             name: name.to_owned(),
@@ -63,7 +83,7 @@ impl Manifest {
         let bytes = storage
             .read(&manifest_name(name))
             .map_err(|error| failed(error.to_string()))?;
-        let mut manifests: Vec<Self> = decode(&bytes).map_err(|error| failed(error.to_string()))?;
+        let mut manifests = Self::decode_any(&bytes).map_err(|error| failed(error.to_string()))?;
         manifests
             .pop()
             .filter(|manifest| !manifest.digests.is_empty())
@@ -71,7 +91,7 @@ impl Manifest {
     }
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Computes this dataset and writes it to `storage` under `name`. Returns a dataset that reads
     /// the checkpoint. The new dataset has the same partitioner and no ancestors.
     ///
@@ -114,7 +134,7 @@ impl<T: Data> Rdd<T> {
                 check_shared(&*into, marker)?;
             }
             let rows = rdd.collect_partition(p, task)?;
-            let bytes = encode_checkpoint(&rows).map_err(TaskError::encoding)?;
+            let bytes = encode(&rows);
             let digest = digest(&bytes);
             // The name includes the digest, so a late attempt with different rows cannot overwrite
             // a committed part.
@@ -134,7 +154,7 @@ impl<T: Data> Rdd<T> {
         });
         let digests = digests(outputs?).map_err(|error| failed(&error.to_string()))?;
         let manifest = Manifest {
-            element: element_name::<T>(),
+            element: Element::Schema(Schema::of::<T>()),
             digests,
         };
         self.context.on_driver(|| {
@@ -143,13 +163,7 @@ impl<T: Data> Rdd<T> {
             written.map_err(|error| failed(&error.to_string()))
         })?;
         let partitioner = self.lineage.partitioner.clone();
-        Ok(read(
-            &self.context,
-            storage,
-            name,
-            manifest.digests,
-            partitioner,
-        ))
+        Ok(read(&self.context, storage, name, manifest, partitioner))
     }
 }
 
@@ -158,29 +172,21 @@ impl Context {
     /// the program. The dataset has no partitioner, because a different build may have partitioned
     /// the keys differently.
     ///
-    /// If the definition of `T` has changed, the values are
-    /// [migrated](schema_codec#schema-evolution). If a field cannot be migrated, the job fails with
-    /// an error that names it. Checkpoints in the formats `RDB1` and `RDB2` have no schema, so
-    /// restore and rewrite them before you change the type.
+    /// A checkpoint stores the schema of its rows, so their type may be renamed or moved. If its
+    /// fields have changed, the rows are [migrated](Row#checkpoints), or the job fails with an error
+    /// that names the field.
     ///
     /// # Errors
     ///
-    /// [`JobError::Checkpoint`] if the checkpoint does not exist, or the name of its element type
-    /// differs from the name of `T`.
-    pub fn restore<T: Data>(
+    /// [`JobError::Checkpoint`] if the checkpoint does not exist.
+    pub fn restore<T: Row>(
         &self,
         storage: Arc<dyn Storage>,
         name: &str,
     ) -> Result<Rdd<T>, JobError> {
         let name = &self.send(name.to_owned());
         let manifest = self.on_driver(|| Manifest::read(&*storage, name))?;
-        if manifest.element != element_name::<T>() {
-            return Err(JobError::Checkpoint {
-                name: name.to_owned(),
-                message: format!("its elements are {}", manifest.element),
-            });
-        }
-        Ok(read(self, storage, name, manifest.digests, None))
+        Ok(read(self, storage, name, manifest, None))
     }
 }
 
@@ -222,48 +228,48 @@ fn check_shared(storage: &dyn Storage, marker: &str) -> Result<(), TaskError> {
     Err(TaskError::Storage { name, source })
 }
 
-fn read<T: Data>(
+fn read<T: Row>(
     context: &Context,
     storage: Arc<dyn Storage>,
     name: &str,
-    digests: Vec<u64>,
+    manifest: Manifest,
     partitioner: Option<PartitionerId>,
 ) -> Rdd<T> {
     let own_name = name.to_owned();
     context
         .rdd(
             "checkpoint",
-            digests.len(),
+            manifest.digests.len(),
             vec![],
             partitioner,
             move |p, task, sink| {
-                let part = part_name(&own_name, p, digests[p]);
-                in_batches(read_part::<T>(&*storage, &part, digests[p])?, task, sink)
+                let part = part_name(&own_name, p, manifest.digests[p]);
+                in_batches(read_part::<T>(&*storage, &part, &manifest, p)?, task, sink)
             },
         )
         .set_name(name)
 }
 
-fn read_part<T: Data>(
+fn read_part<T: Row>(
     storage: &dyn Storage,
     name: &str,
-    expected: u64,
+    manifest: &Manifest,
+    partition: usize,
 ) -> Result<Vec<T>, TaskError> {
-    let failed = |source| TaskError::Storage {
+    let read = || {
+        let bytes = storage.read(name)?;
+        let block = check_any_format(&bytes).map_err(invalid_data)?;
+        let expected = manifest.digests[partition];
+        let found = digest(&bytes);
+        if found != expected {
+            return Err(invalid_data(BlockError::Checksum { expected, found }));
+        }
+        migration::read(&block, &manifest.element).map_err(invalid_data)
+    };
+    read().map_err(|source| TaskError::Storage {
         name: name.to_owned(),
         source,
-    };
-    let bytes = storage.read(name).map_err(failed)?;
-    let (_, payload) = check(&bytes)?;
-    let found = digest(&bytes);
-    if found != expected {
-        return Err(BlockError::Checksum { expected, found }.into());
-    }
-    if !has_schema(&bytes) {
-        return Ok(decode(&bytes)?);
-    }
-    // Unlike a `BlockError`, this error names the field that cannot be migrated.
-    schema_codec::from_bytes(payload).map_err(|error| failed(codec_error(error)))
+    })
 }
 
 fn digests(outputs: Vec<Block>) -> Result<Vec<u64>, BlockError> {
@@ -274,33 +280,10 @@ fn digests(outputs: Vec<Block>) -> Result<Vec<u64>, BlockError> {
     Ok(all)
 }
 
-/// Returns the type name to store in manifests. For compatibility, types that have moved within
-/// this crate keep their former paths.
-fn element_name<T>() -> String {
-    type_name::<T>()
-        .replace("rdd::operators::stats::Stats", "rdd::stats::Stats")
-        .replace("rdd::plan::job::JobError", "rdd::job::JobError")
-}
-
 fn manifest_name(name: &str) -> String {
     format!("{name}/manifest")
 }
 
 fn part_name(name: &str, partition: usize, digest: u64) -> String {
     format!("{name}/part-{partition:05}-{digest:016x}")
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn moved_types_keep_stored_type_names() {
-        assert_eq!(
-            super::element_name::<(
-                crate::operators::Stats,
-                crate::JobError,
-                crate::executor::RunCounters
-            )>(),
-            "(rdd::stats::Stats, rdd::job::JobError, rdd::executor::RunCounters)"
-        );
-    }
 }

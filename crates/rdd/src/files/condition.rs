@@ -1,22 +1,24 @@
 //! Conditions on columns, with which readers skip directories, row groups and rows.
 
 use std::cmp::Ordering;
-use std::io::{self, ErrorKind};
+use std::io;
 
-use serde::{Deserialize, Serialize};
+use rdd_types::{Date, Decimal, Label, LocalTimestamp, Text, Time, Timestamp};
 
-use crate::files::cell::{Cell, RowError};
+use crate::Row;
 use crate::files::file_system::{invalid_data, with_path};
+use crate::files::layout::{Form, Layout, invalid_input, names_match};
 use crate::files::listing::InputFile;
-use crate::files::row_type::names_match;
-use crate::files::spelling::keeps_digits;
+use crate::row::schema::Leaf;
+use crate::row::value::{Result, RowError, Value};
 
 /// A condition on top-level columns, for [`ReadOptions::filter`](crate::ReadOptions::filter).
 ///
-/// Columns are matched by name as fields are, and need not be in the row type. As in SQL, a null
-/// meets no comparison, not even [`Self::ne`]. As in Rust, NaN meets only [`Self::ne`]. Text is
-/// ordered by its bytes, and is parsed if the other side of a comparison has another type. A
-/// directory counts as a number if the row type reads it as one.
+/// If the row type has a field for the column, the condition keeps the rows that
+/// [`Rdd::filter`](crate::Rdd::filter) would keep: the column and the literal are both converted to
+/// the field's type. Otherwise they are compared in the column's type, or in the literal's if the
+/// column is text. As in SQL, a null meets no comparison, not even [`Self::ne`]. As in Rust, NaN
+/// meets only [`Self::ne`].
 ///
 /// ```
 /// use rdd::{Condition, ReadOptions};
@@ -32,7 +34,7 @@ macro_rules! comparisons {
     ($($name:ident $operator:ident $words:literal)*) => {$(
         #[doc = concat!("Holds if the column is ", $words, " `value`.")]
         pub fn $name(column: &str, value: impl Into<Literal>) -> Self {
-            Self::test(column, Predicate::Compare(Operator::$operator, value.into().0))
+            Self::test(column, Predicate::Compare(Operator::$operator, value.into()))
         }
     )*};
 }
@@ -90,7 +92,7 @@ impl Condition {
     fn test(column: &str, predicate: Predicate) -> Self {
         Self(Tree::Leaf(Test {
             column: column.to_owned(),
-            aliases: Vec::new(),
+            field: None,
             predicate,
         }))
     }
@@ -98,50 +100,44 @@ impl Condition {
 
 /// The value with which a [`Condition`] compares a column.
 ///
-/// Numbers, booleans, characters and strings convert to it. With the feature `parquet`, so do
-/// `chrono`'s dates and times, `rust_decimal::Decimal` and `uuid::Uuid`.
-#[derive(Clone, Debug)]
-pub struct Literal(pub(crate) Constant);
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Constant {
-    Boolean(bool),
-    Integer(i128),
-    Float32(f32),
-    Float64(f64),
-    Text(String),
-    /// One character for a field of type `char`, whose column may hold text or codes.
-    Character(String),
-    #[cfg(feature = "parquet")]
-    Typed(super::parquet::constant::Typed),
+/// Numbers, booleans, characters, text, dates, times and UUIDs convert to it.
+#[derive(Clone, Debug, Row)]
+pub struct Literal {
+    pub(crate) leaf: Leaf,
+    /// Converts to the value exactly.
+    text: String,
 }
 
 macro_rules! literals {
-    ($($variant:ident: $($type:ty),*;)*) => {$($(
+    ($($leaf:expr => $($type:ty),*;)*) => {$($(
         impl From<$type> for Literal {
             fn from(value: $type) -> Self {
-                Self(Constant::$variant(value.into()))
+                Self { leaf: $leaf, text: value.to_string() }
             }
         }
     )*)*};
 }
 
 literals! {
-    Boolean: bool;
-    Integer: i8, i16, i32, i64, i128, u8, u16, u32, u64;
-    Float32: f32;
-    Float64: f64;
-    Text: char, &str, &String, String;
+    Leaf::Boolean => bool;
+    Leaf::Decimal => i8, i16, i32, i64, i128, isize, u8, u16, u32, u64, usize, Decimal;
+    Leaf::Float32 => f32;
+    Leaf::Float64 => f64;
+    Leaf::Text => char, &str, &String, String, Text, Label;
+    Leaf::Date => Date, chrono::NaiveDate;
+    Leaf::Time => Time, chrono::NaiveTime;
+    Leaf::LocalTimestamp => LocalTimestamp, chrono::NaiveDateTime;
+    Leaf::Timestamp => Timestamp, chrono::DateTime<chrono::Utc>, chrono::DateTime<chrono::FixedOffset>;
 }
 
-#[cfg(feature = "parquet")]
-literals! {
-    Typed: chrono::NaiveDate, chrono::NaiveTime, chrono::NaiveDateTime;
-    Typed: chrono::DateTime<chrono::Utc>, rust_decimal::Decimal, uuid::Uuid;
-}
+#[cfg(feature = "rust_decimal")]
+literals! { Leaf::Decimal => rust_decimal::Decimal; }
+
+#[cfg(feature = "uuid")]
+literals! { Leaf::Uuid => uuid::Uuid; }
 
 /// There is no negation, so a tree that fails with some leaves assumed true fails in any case.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(crate) enum Tree<T> {
     Leaf(T),
     All(Vec<Self>),
@@ -174,38 +170,35 @@ impl<T> Tree<T> {
 
 impl Tree<Test> {
     /// Evaluates the condition for a format in which only directories can be tested.
-    pub(crate) fn selects(&self, file: &InputFile) -> io::Result<bool> {
+    pub(crate) fn selects(&self, file: &InputFile, layout: &Layout) -> io::Result<bool> {
         self.holds(&|test| {
-            test.on_directories(file)?.ok_or_else(|| {
+            test.on_directories(file, layout)?.ok_or_else(|| {
                 let message = format!(
                     "no directory is named {}=...: only Parquet has conditions on stored columns, \
                      so use Rdd::filter",
                     test.column
                 );
-                with_path(
-                    &file.path,
-                    &io::Error::new(ErrorKind::InvalidInput, message),
-                )
+                with_path(&file.path, &invalid_input(message))
             })
         })
     }
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(crate) struct Test {
     pub(crate) column: String,
-    /// All names of the row's field for this column, if it has one.
-    pub(crate) aliases: Vec<String>,
+    /// The slot of the row's field for this column, if it has one.
+    pub(crate) field: Option<usize>,
     pub(crate) predicate: Predicate,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(crate) enum Predicate {
-    Compare(Operator, Constant),
+    Compare(Operator, Literal),
     IsNull(bool),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Row)]
 pub(crate) enum Operator {
     Equal,
     NotEqual,
@@ -230,100 +223,196 @@ impl Operator {
 }
 
 impl Test {
-    /// Replaces a text constant by the number that it spells.
-    pub(crate) fn parse_number(&mut self) {
-        if let Predicate::Compare(_, constant) = &mut self.predicate
-            && let Constant::Text(text) = constant
+    /// Finds the tested field, and checks that the literal suits it.
+    pub(crate) fn resolve(&mut self, layout: &Layout, files: &[InputFile]) -> io::Result<()> {
+        self.field = layout.field_for(&self.column);
+        let refusal = |problem: &dyn std::fmt::Display| {
+            invalid_input(format!("the condition on {}: {problem}", self.column))
+        };
+        if let Some(field) = self.field {
+            if layout[field].has_parser || layout[field].has_default {
+                return Err(refusal(
+                    &"the field has a parser or a default: use Rdd::filter",
+                ));
+            }
+            return self
+                .comparison(layout, None)
+                .map(drop)
+                .map_err(|error| refusal(&error));
+        }
+        // A directory has no type. It has that of its values if a text literal has it too.
+        let directories = files.iter().flat_map(|file| &file.partition_columns);
+        let tested = directories.filter(|it| names_match(&it.name, &self.column));
+        let values = Vec::from_iter(tested.filter_map(|it| it.value.as_deref()));
+        if let Predicate::Compare(_, literal) = &mut self.predicate
+            && literal.leaf == Leaf::Text
+            && !values.is_empty()
         {
-            if let Ok(integer) = text.parse() {
-                *constant = Constant::Integer(integer);
-            } else if let Ok(float) = text.parse()
-                && keeps_digits(text, float)
-            {
-                *constant = Constant::Float64(float);
+            let all = || values.iter().copied().chain([literal.text.as_str()]);
+            // A code such as `007` is no number.
+            if all().all(|text| text.parse::<i64>().is_ok_and(|it| it.to_string() == text)) {
+                literal.leaf = Leaf::Decimal;
+            } else if all().all(|text| Value::Text(text).to_local().is_ok()) {
+                literal.leaf = Leaf::LocalTimestamp;
             }
         }
+        Ok(())
     }
 
-    pub(crate) fn mark_character(&mut self) {
-        if let Predicate::Compare(_, constant) = &mut self.predicate
-            && let Constant::Text(text) = constant
-            && text.chars().count() == 1
-        {
-            *constant = Constant::Character(std::mem::take(text));
-        }
-    }
-
-    /// Replaces a text constant by the time that it spells, if the field has such a type. The order
-    /// of the texts would differ for fractions and offsets.
-    #[cfg(feature = "parquet")]
-    pub(crate) fn parse_time(&mut self, type_name: &str) {
-        if let Predicate::Compare(_, constant) = &mut self.predicate
-            && let Constant::Text(text) = constant
-            && let Some(time) = super::parquet::constant::Typed::parse_time(type_name, text)
-        {
-            *constant = Constant::Typed(time);
-        }
-    }
-
-    /// Returns the position of the tested column. An exact match takes priority.
-    pub(crate) fn position<'a>(
+    /// Returns the comparison, or `None` for a test for null. `stored` is the column's own type,
+    /// unless that is text.
+    pub(crate) fn comparison<'a>(
         &self,
-        mut names: impl Iterator<Item = &'a String> + Clone,
-    ) -> Option<usize> {
-        let exact = names.clone().position(|name| *name == self.column);
-        exact.or_else(|| names.position(|name| self.is_about(name)))
+        layout: &'a Layout,
+        stored: Option<Leaf>,
+    ) -> Result<Option<Comparison<'a>>> {
+        let Predicate::Compare(operator, literal) = &self.predicate else {
+            return Ok(None);
+        };
+        let mut scratch = Vec::new();
+        let mut value = Value::Text(&literal.text).to_leaf(literal.leaf, &mut scratch)?;
+        let slot = self.field.map(|field| &layout[field]);
+        let leaf = match slot.map(|slot| slot.form) {
+            None => stored.unwrap_or(literal.leaf),
+            Some(Form::Leaf(leaf)) => leaf,
+            Some(Form::Enum) if matches!(operator, Operator::Equal | Operator::NotEqual) => {
+                Leaf::Text
+            }
+            Some(_) => {
+                return Err(RowError::schema(
+                    "the field cannot be compared so: use Rdd::filter",
+                ));
+            }
+        };
+        if let Some(zone) = slot.and_then(|slot| slot.rule.as_ref()?.zone) {
+            value = zone.apply(value)?;
+        }
+        if leaf.is_text() && literal.leaf != Leaf::Text {
+            return Err(value.mismatch("text"));
+        }
+        let mut comparison = Comparison {
+            operator: *operator,
+            leaf,
+            layout,
+            field: self.field,
+            constant: None,
+            text: Vec::new(),
+        };
+        // An integer is compared with a fraction exactly.
+        let own_leaf = if leaf.is_integer() {
+            Leaf::Decimal
+        } else {
+            leaf
+        };
+        match comparison.to_field(value, own_leaf, &mut Vec::new())? {
+            Value::Text(text) => comparison.text = text.into(),
+            Value::Bytes(bytes) => comparison.text = bytes.into(),
+            other => comparison.constant = other.without_borrow(),
+        }
+        Ok(Some(comparison))
     }
 
-    pub(crate) fn is_about(&self, column: &str) -> bool {
-        let mut names = std::iter::once(&self.column).chain(&self.aliases);
-        names.any(|name| names_match(name, column))
+    /// Returns the position of the tested column, which is the one that its field reads.
+    pub(crate) fn position<S: AsRef<str>>(&self, names: &[S], layout: &Layout) -> Option<usize> {
+        let is_exact = |name: &str| {
+            self.field
+                .map_or(name == self.column, |it| layout[it].has_exact_name(name))
+        };
+        let exact = names.iter().position(|name| is_exact(name.as_ref()));
+        exact.or_else(|| {
+            names
+                .iter()
+                .position(|name| self.is_about(name.as_ref(), layout))
+        })
+    }
+
+    pub(crate) fn is_about(&self, column: &str, layout: &Layout) -> bool {
+        match self.field {
+            Some(_) => layout.field_for(column) == self.field,
+            None => names_match(&self.column, column),
+        }
     }
 
     /// Returns the result for the partition directory of this name, if the file is in one.
-    pub(crate) fn on_directories(&self, file: &InputFile) -> io::Result<Option<bool>> {
-        let directories = &file.partition_columns;
-        let index = self.position(directories.iter().map(|directory| &directory.name));
-        let result = index
-            .map(|index| self.on_cell(directories[index].cell()))
-            .transpose();
-        result.map_err(|error| with_path(&file.path, &invalid_data(error.in_column(&self.column))))
-    }
-
-    fn on_cell(&self, cell: Cell<'_>) -> Result<bool, RowError> {
-        let (operator, constant) = match &self.predicate {
-            Predicate::IsNull(expected) => return Ok(cell.is_null == *expected),
-            _ if cell.is_null => return Ok(false),
-            Predicate::Compare(operator, constant) => (operator, constant),
+    pub(crate) fn on_directories(
+        &self,
+        file: &InputFile,
+        layout: &Layout,
+    ) -> io::Result<Option<bool>> {
+        let names = Vec::from_iter(file.partition_columns.iter().map(|it| &it.name));
+        let Some(index) = self.position(&names, layout) else {
+            return Ok(None);
         };
-        Ok(operator.accepts(match constant {
-            Constant::Boolean(value) => bool::deserialize(cell)?.partial_cmp(value),
-            Constant::Integer(value) => match i128::deserialize(cell) {
-                Ok(own) => own.partial_cmp(value),
-                Err(_) => f64::deserialize(cell)?.partial_cmp(&(*value as f64)),
-            },
-            Constant::Float32(value) => f32::deserialize(cell)?.partial_cmp(value),
-            Constant::Float64(value) => match i128::deserialize(cell) {
-                Ok(own) => compare_exactly(own, *value),
-                Err(_) => f64::deserialize(cell)?.partial_cmp(value),
-            },
-            Constant::Text(value) | Constant::Character(value) => {
-                cell.text.partial_cmp(value.as_str())
+        let holds = || match (
+            &file.partition_columns[index].value,
+            self.comparison(layout, None)?,
+        ) {
+            (Some(text), Some(comparison)) => comparison.accepts(Value::Text(text)),
+            (value, _) => {
+                Ok(matches!(self.predicate, Predicate::IsNull(it) if it == value.is_none()))
             }
-            #[cfg(feature = "parquet")]
-            Constant::Typed(value) => value.order_of(cell.text)?,
-        }))
+        };
+        let failed =
+            |error: RowError| with_path(&file.path, &invalid_data(error.in_column(&self.column)));
+        holds().map(Some).map_err(failed)
     }
 }
 
-/// Orders an integer relative to a float, which may have fewer digits.
-pub(crate) fn compare_exactly(integer: i128, float: f64) -> Option<Ordering> {
-    // If they are equal after rounding, the float is a whole number in the integer's range.
-    #[expect(clippy::cast_possible_truncation)]
-    let order_of_equals = || integer.cmp(&(float as i128));
-    Some(
-        (integer as f64)
-            .partial_cmp(&float)?
-            .then_with(order_of_equals),
-    )
+/// Compares the values of a column with a literal.
+pub(crate) struct Comparison<'a> {
+    pub(crate) operator: Operator,
+    /// The type in which they are compared.
+    pub(crate) leaf: Leaf,
+    layout: &'a Layout,
+    field: Option<usize>,
+    /// The literal, or `None` if it is `text`.
+    pub(crate) constant: Option<Value<'static>>,
+    pub(crate) text: Vec<u8>,
+}
+
+impl Comparison<'_> {
+    /// Returns whether nothing but the type of the field decides what a stored value means.
+    #[cfg(feature = "parquet")]
+    pub(crate) fn is_plain(&self) -> bool {
+        let slot = self.field.map(|field| &self.layout[field]);
+        slot.is_none_or(|slot| slot.rule.is_none() && slot.form != Form::Enum)
+    }
+
+    fn to_field<'s>(
+        &self,
+        value: Value<'s>,
+        leaf: Leaf,
+        scratch: &'s mut Vec<u8>,
+    ) -> Result<Value<'s>> {
+        match self
+            .field
+            .filter(|field| self.layout[*field].form == Form::Enum)
+        {
+            Some(field) => Ok(Value::Integer(self.layout.variant(field, value)? as i128)),
+            None => value.to_leaf(leaf, scratch),
+        }
+    }
+
+    /// Orders the field that a stored value gives relative to the literal.
+    pub(crate) fn order(&self, mut value: Value<'_>) -> Result<Option<Ordering>> {
+        if let Some(rule) = self
+            .field
+            .and_then(|field| self.layout[field].rule.as_ref())
+        {
+            value = rule.apply(value)?;
+        }
+        Ok(
+            match (
+                self.to_field(value, self.leaf, &mut Vec::new())?,
+                self.constant,
+            ) {
+                (own, Some(constant)) => own.compare(constant),
+                (own, None) => own.to_bytes(&mut Vec::new())?.partial_cmp(&self.text[..]),
+            },
+        )
+    }
+
+    pub(crate) fn accepts(&self, value: Value<'_>) -> Result<bool> {
+        Ok(self.operator.accepts(self.order(value)?))
+    }
 }

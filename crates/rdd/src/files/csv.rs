@@ -1,40 +1,31 @@
-//! CSV files as datasets of serde types.
+//! CSV files as datasets.
 
-#[cfg(feature = "csv")]
-mod arrow;
-mod cell_format;
-mod de;
 mod file;
 mod header;
-mod ser;
+mod reader;
 mod spark;
 mod tokenizer;
+mod writer;
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Write};
 
-use serde::{Deserialize, Serialize};
-
-use self::cell_format::CellFormat;
-use self::de::Columns;
 use self::file::CsvFile;
 use self::header::header_error;
-use self::ser::RowWriter;
+use self::reader::{Columns, cells_of};
 use self::tokenizer::Record;
-use crate::data::Data;
+use self::writer::RowWriter;
+use crate::Row;
 use crate::files::bad_rows::Place;
-use crate::files::buffered;
-use crate::files::cell::RowError;
 use crate::files::file_system::{Location, invalid_data, map_concurrently};
 use crate::files::kept_files::{check_columns, check_kept_files};
+use crate::files::layout::{Form, Layout, ROOT, invalid_input};
 use crate::files::listing::InputFile;
-use crate::files::row_type::{FieldInfo, RowType};
-use crate::files::rows::{FileSplit, ReadOptions, RowSink};
+use crate::files::read_options::ReadOptions;
+use crate::files::rows::{FileSplit, RowSink};
 use crate::files::save::{WRITE_BUFFER_BYTES, write_error};
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
-use crate::storage::skipped_fields::check_offsets_in_text;
 use crate::storage::task::Halt;
 
 /// A dialect of CSV. The default is RFC 4180 with a header.
@@ -48,7 +39,7 @@ use crate::storage::task::Halt;
 /// assert_eq!(rows.collect()?, [(1, Some(20)), (2, None)]);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 #[must_use]
 pub struct CsvFormat {
     delimiter: Option<u8>,
@@ -57,10 +48,7 @@ pub struct CsvFormat {
     escapes_formulas: bool,
     header: bool,
     null: String,
-    #[serde(default)]
     other_nulls: Vec<String>,
-    #[serde(default)]
-    cell_formats: BTreeMap<String, CellFormat>,
     skip_lines: usize,
     max_row_bytes: Option<usize>,
 }
@@ -75,7 +63,6 @@ impl Default for CsvFormat {
             header: true,
             null: String::new(),
             other_nulls: Vec::new(),
-            cell_formats: BTreeMap::new(),
             skip_lines: 0,
             max_row_bytes: None,
         }
@@ -129,24 +116,6 @@ impl CsvFormat {
         self
     }
 
-    /// States how the dates, times or timestamps of a field are written, as a pattern of
-    /// [`chrono::format::strftime`] such as `%m/%d/%Y`. For reading only.
-    #[cfg(feature = "chrono")]
-    pub fn date_format(mut self, field: &str, pattern: &str) -> Self {
-        let format = CellFormat::Date(pattern.to_owned());
-        self.cell_formats.insert(field.to_owned(), format);
-        self
-    }
-
-    /// States how the numbers of a field are written. `example` is the number 1234.5 in that
-    /// format, such as `$1,234.5` or `1.234,5 €`. A cell may omit the currency and the separators
-    /// of thousands. For reading only.
-    pub fn number_format(mut self, field: &str, example: &str) -> Self {
-        let format = CellFormat::Number(example.to_owned());
-        self.cell_formats.insert(field.to_owned(), format);
-        self
-    }
-
     /// Skips lines at the start of each input file, such as a title. For reading only.
     pub fn skip_lines(mut self, lines: usize) -> Self {
         self.skip_lines = lines;
@@ -196,42 +165,6 @@ impl CsvFormat {
         }
         Ok(format)
     }
-
-    fn check_cell_formats(&self, row_type: RowType) -> io::Result<()> {
-        let invalid = |message| io::Error::new(ErrorKind::InvalidInput, message);
-        for (name, format) in &self.cell_formats {
-            format.compile().map_err(invalid)?;
-            if row_type.field_for(name, &[]).is_none() {
-                let fields = row_type.fields();
-                return Err(invalid(format!(
-                    "a format is stated for {name}, which is no field: use one of {fields:?}"
-                )));
-            }
-        }
-        Ok(())
-    }
-
-    /// States the format of each field for its aliases too.
-    fn with_aliases(mut self, fields: &[FieldInfo]) -> Self {
-        for (name, format) in self.cell_formats.clone() {
-            let field = fields.iter().filter(|field| field.has_name(&name));
-            for alias in field
-                .filter(|it| it.names.len() > 1)
-                .flat_map(|it| &it.names)
-            {
-                let entry = self.cell_formats.entry((*alias).to_owned());
-                entry.or_insert_with(|| format.clone());
-            }
-        }
-        self
-    }
-
-    /// Returns the format that is stated for a field.
-    fn cell_format(&self, field: &str, row_type: RowType) -> Option<&CellFormat> {
-        let mut formats = self.cell_formats.iter();
-        let (_, format) = formats.find(|(name, _)| row_type.field_for(name, &[]) == Some(field))?;
-        Some(format)
-    }
 }
 
 impl Context {
@@ -260,7 +193,7 @@ impl Context {
     /// # Errors
     ///
     /// If `location` cannot be listed, as for [`Self::text_file`], or has no files.
-    pub fn read_csv<T: Data>(&self, location: impl Into<Location>) -> io::Result<Rdd<T>> {
+    pub fn read_csv<T: Row>(&self, location: impl Into<Location>) -> io::Result<Rdd<T>> {
         self.read_csv_with(location, &CsvFormat::default(), &ReadOptions::default())
     }
 
@@ -269,8 +202,8 @@ impl Context {
     /// # Errors
     ///
     /// If `location` cannot be listed or has no files, `format` has conflicting settings, or a file
-    /// lacks a field of a derived row.
-    pub fn read_csv_with<T: Data>(
+    /// lacks a field.
+    pub fn read_csv_with<T: Row>(
         &self,
         location: impl Into<Location>,
         format: &CsvFormat,
@@ -281,61 +214,48 @@ impl Context {
             let message = "escape_formulas is for writing: omit it";
             return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
-        format.check_cell_formats(RowType::of::<T>())?;
-        let format = format.with_aliases(&FieldInfo::all::<T>());
-        // A condition would compare the directory's text, to which the format gives another value.
-        let mut formatted = format.cell_formats.keys();
-        if let Some(name) = formatted.find(|name| options.tests_column(name)) {
-            let message = format!("a condition tests {name}, which has a format: use Rdd::filter");
-            return Err(io::Error::new(ErrorKind::InvalidInput, message));
-        }
-        let dialect = format.clone();
-        let header = |file: &InputFile| match open::<T>(file, &dialect) {
-            Ok(Some(file)) if dialect.header => file.may_have_rows().then_some(file.first_row),
+        let mut input = self.find_input::<T>(&location.into(), options)?;
+        let layout = input.layout.clone();
+        cells_of(&layout, ROOT)?;
+        input.select_directories(&|file| match open::<T>(file, &format, &layout) {
+            Ok(Some(file)) if format.header => file.may_have_rows().then_some(file.first_row),
             _ => Some(Vec::new()),
-        };
-        self.read_rows(
-            "readCsv",
-            &location.into(),
-            options,
-            &header,
-            &|files| check_headers::<T>(files, &dialect, options),
-            move |split, rows| read_split(split, &format, rows),
-        )
+        })?;
+        self.io_on_driver(|| check_headers::<T>(&input.files, &format, &layout))?;
+        Ok(input.read("readCsv", move |split, rows| {
+            read_split(split, &format, rows)
+        }))
     }
 }
 
-fn check_headers<T: Data>(
+fn check_headers<T: Row>(
     files: &[InputFile],
     format: &CsvFormat,
-    options: &ReadOptions,
+    layout: &Layout,
 ) -> io::Result<()> {
-    if !format.header {
-        return options.check_no_columns();
+    if !format.header && layout.slots.iter().any(|slot| slot.may_be_absent) {
+        return Err(invalid_input(
+            "without a header, no column can be absent: omit may_be_absent",
+        ));
     }
-    let contract = options.contract::<T>()?;
-    if contract.is_empty() {
+    if !format.header || layout.fields().is_empty() {
         return Ok(());
     }
     // The reading task reports a file that cannot be read.
-    let headers = map_concurrently(files, &|file| {
-        let opened = open::<T>(file, format).ok().flatten();
-        io::Result::Ok(opened.map(|file| file.first_row))
-    })?;
-    for (file, header) in files.iter().zip(headers) {
-        if let Some(header) = header {
-            contract.check_file(file, &header)?;
-        }
-    }
-    Ok(())
+    let checked = map_concurrently(files, &|file| match open::<T>(file, format, layout) {
+        Ok(Some(opened)) => layout.check_columns(file, &opened.first_row),
+        _ => Ok(()),
+    });
+    checked.map(drop)
 }
 
-fn check_kept_header<T: Data>(
+fn check_kept_header<T: Row>(
     location: &Location,
     file: &InputFile,
     format: &CsvFormat,
 ) -> Result<(), String> {
-    let mut fields = FieldInfo::all::<T>();
+    let layout = Layout::of::<T>();
+    let mut fields = Vec::from_iter(layout.fields().iter().map(|field| &layout[*field]));
     let partition_columns = &location.saving.partition_columns;
     fields.retain(|field| !partition_columns.iter().any(|name| field.has_name(name)));
     if fields.is_empty() {
@@ -343,7 +263,7 @@ fn check_kept_header<T: Data>(
     }
     let delimiter = format.delimiter.unwrap_or(b',');
     let dialect = format.clone().header(false).delimiter(delimiter);
-    let Ok(Some(opened)) = open::<T>(file, &dialect) else {
+    let Ok(Some(opened)) = open::<T>(file, &dialect, &layout) else {
         return Ok(());
     };
     let cells = opened.first_row;
@@ -356,48 +276,49 @@ fn check_kept_header<T: Data>(
         false if cells.len() != fields.len() => "the first row has another number of columns",
         false => return Ok(()),
         true => {
-            let name = |cell| field_of(cell).map_or(cell, |index| fields[index].names[0]);
+            let name = |cell| field_of(cell).map_or(cell, |index| fields[index].name());
             let old = cells.iter().map(String::as_str).map(name);
-            let new = fields.iter().map(|field| field.names[0]);
+            let new = fields.iter().map(|field| field.name());
             return check_columns(location, file, &old.collect(), &new.collect());
         }
     };
     Err(problem.to_owned())
 }
 
-fn open<'a, T: Data>(file: &'a InputFile, format: &CsvFormat) -> Result<Option<CsvFile<'a>>, Halt> {
-    let row_type = RowType::of::<T>();
+fn open<'a, T: Row>(
+    file: &'a InputFile,
+    format: &CsvFormat,
+    layout: &Layout,
+) -> Result<Option<CsvFile<'a>>, Halt> {
     CsvFile::open(
         file,
         format,
-        row_type,
+        layout,
         &|header: &[String], record: &Record<'_>| {
-            Columns::resolve(file, header, format, row_type)
-                .is_ok_and(|columns| columns.deserialize::<T>(record, &mut String::new()).is_ok())
+            Columns::resolve(file, header, format, layout)
+                .is_ok_and(|columns| columns.read::<T>(record, &mut String::new()).is_ok())
         },
     )
 }
 
-fn read_split<T: Data>(
+fn read_split<T: Row>(
     split: &FileSplit<'_>,
     format: &CsvFormat,
     rows: &mut RowSink<'_, T>,
 ) -> Result<(), Halt> {
-    let row_type = RowType::of::<T>();
-    let Some(file) = open::<T>(split.file, format)? else {
+    let layout = split.layout;
+    let Some(file) = open::<T>(split.file, format, layout)? else {
         return Ok(());
     };
     if file.title_lines > 0 && split.range.start == 0 {
         let (path, lines) = (split.file.path.display(), file.title_lines);
         log::warn!("{path}: skipping {lines} line(s) above the header");
     }
-    if format.header && row_type.is_positional() {
-        file.check_column_order(split.listing, format, row_type)?;
+    if format.header && !matches!(layout[ROOT].form, Form::Struct | Form::Map) {
+        file.check_column_order(split.listing, format, layout)?;
     }
-    let columns = Columns::resolve(split.file, &file.first_row, format, row_type)
+    let columns = Columns::resolve(split.file, &file.first_row, format, layout)
         .map_err(|error| split.file.error(error))?;
-    // The search for the header may have read rows.
-    buffered::clear_notes();
     let mut scratch = String::new();
     let is_from_spark = format.escape.is_none() && spark::is_part_file(&split.file.path);
     file.for_each_record(&split.range, &mut |record| {
@@ -409,9 +330,7 @@ fn read_split<T: Data>(
         } else if is_from_spark && spark::has_escaped_backslash(record) {
             return Err(file.text.error_at(record.offset, &spark::ESCAPE_ERROR));
         }
-        let mut row = columns.deserialize(record, &mut scratch);
-        buffered::verify(&mut row);
-        match row {
+        match columns.read(record, &mut scratch) {
             Ok(row) => rows.push(row, record.bytes.len()),
             // Spreadsheets write empty rows as `,,`. Skip such a row if the type does not accept
             // it.
@@ -420,20 +339,16 @@ fn read_split<T: Data>(
             Err(_) if format.escape.is_none() && spark::has_escaped_quote(record) => {
                 Err(file.text.error_at(record.offset, &spark::ESCAPE_ERROR))
             }
-            Err(RowError::Value(message)) => rows.reject(
-                Place::Text(&file.text, record.offset),
-                record.bytes,
-                &message,
-            ),
-            Err(RowError::Schema(message)) => Err(split
-                .file
-                .error(header_error(&file.first_row, &message))
-                .into()),
+            Err(error) if error.affects_all_rows() => {
+                let error = header_error(&file.first_row, &error.to_string());
+                Err(split.file.error(error).into())
+            }
+            Err(error) => rows.reject(Place::Text(&file.text, record.offset), record.bytes, &error),
         }
     })
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Like [`Self::save_as_text_file`], but writes CSV files (`part-00000.csv` and so on), each
     /// with a header. Columns are named after the struct's fields. Tuple columns are named `_c0`,
     /// `_c1` and so on.
@@ -442,8 +357,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails, the destination exists, a field holds a collection or a
     /// struct, the rows of one file have different columns, or a `Some` would be read back as
-    /// `None` (see [`CsvFormat::null`]). Also if `skip_serializing_if` omits a field of the row
-    /// type that a null cell does not restore.
+    /// `None` (see [`CsvFormat::null`]).
     pub fn save_as_csv(&self, location: impl Into<Location>) -> Result<(), JobError> {
         self.save_as_csv_with(location, &CsvFormat::default())
     }
@@ -467,19 +381,19 @@ impl<T: Data> Rdd<T> {
             let message = "skip_lines and max_row_bytes are for reading: omit them";
             return Err(write_error(&location, &message));
         }
-        if !format.other_nulls.is_empty() || !format.cell_formats.is_empty() {
-            let message = "also_null, date_format and number_format are for reading: omit them";
+        if !format.other_nulls.is_empty() {
+            let message = "also_null is for reading: omit it";
             return Err(write_error(&location, &message));
         }
+        cells_of(&Layout::of::<T>(), ROOT).map_err(|error| write_error(&location, &error))?;
         check_kept_files(&self.context, &location, &|file| {
             check_kept_header::<T>(&location, file, &format)
         })?;
         self.save_parts(&location, ".csv", move |rows, part, failed| {
             let invalid = |error| failed(invalid_data(error));
-            let mut writer = RowWriter::new(&format, RowType::of::<T>());
+            let mut writer = RowWriter::new(&format, rows.layout, rows.omitted).map_err(invalid)?;
             rows.for_each(|row| {
-                check_offsets_in_text(row).map_err(failed)?;
-                writer.write(row, &rows.stored(row)).map_err(invalid)?;
+                writer.write(row).map_err(invalid)?;
                 // A write of this size bypasses the part's own buffer.
                 if writer.output.len() >= WRITE_BUFFER_BYTES {
                     part.write_all(&writer.output).map_err(failed)?;
@@ -487,7 +401,6 @@ impl<T: Data> Rdd<T> {
                 }
                 Ok(())
             })?;
-            writer.finish().map_err(invalid)?;
             Ok(part.write_all(&writer.output).map_err(failed)?)
         })
     }

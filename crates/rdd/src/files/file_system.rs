@@ -8,13 +8,12 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
 pub(crate) use self::concurrent::map_concurrently;
-use crate::data::Data;
+use crate::Row;
 use crate::files::local_files::LocalFiles;
 use crate::files::save_mode::{SaveMode, Update};
 use crate::plan::context::Context;
+use crate::row::schema::Leaf;
 use crate::storage::task::Permanent;
 
 /// Where a dataset is stored: a local path, or a name in an object store (`Objects::location`).
@@ -23,9 +22,11 @@ pub struct Location {
     pub(crate) file_system: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
     pub(crate) saving: SaveOptions,
+    /// Further inputs.
+    pub(crate) others: Vec<Location>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Row)]
 pub(crate) struct SaveOptions {
     pub(crate) partition_columns: Vec<String>,
     pub(crate) mode: SaveMode,
@@ -33,6 +34,29 @@ pub(crate) struct SaveOptions {
 }
 
 impl Location {
+    /// Combines several inputs, which are read in this order. A file that is in more than one of
+    /// them is read once. Reading fails if there is no input, or if one of them has no files.
+    ///
+    /// ```no_run
+    /// # let context = rdd::Context::local(2)?;
+    /// let lines = context.text_file(rdd::Location::all(["today.log", "archive/*.gz"]), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn all(inputs: impl IntoIterator<Item = impl Into<Self>>) -> Self {
+        let mut others = Vec::new();
+        for input in inputs {
+            let mut input: Self = input.into();
+            let nested = std::mem::take(&mut input.others);
+            others.push(input);
+            others.extend(nested);
+        }
+        if others.is_empty() {
+            return Self::from("(no input)");
+        }
+        let first = others.remove(0);
+        Self { others, ..first }
+    }
+
     /// Makes a save write one directory `name=value` for each value of these columns, as Hive and
     /// Spark do. The files omit the columns, and readers take them from the directories' names.
     ///
@@ -96,6 +120,7 @@ impl<P: AsRef<Path>> From<P> for Location {
             file_system: Arc::new(LocalFiles),
             path: path.as_ref().to_owned(),
             saving: SaveOptions::default(),
+            others: Vec::new(),
         }
     }
 }
@@ -148,7 +173,7 @@ pub(crate) enum Entry {
 }
 
 /// The state of a file when it was listed.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Row)]
 pub(crate) struct Version {
     /// The length in bytes, or `None` if it is unknown. For example, files in /proc report a wrong
     /// size.
@@ -160,14 +185,14 @@ pub(crate) struct Version {
 }
 
 /// Identifies a save operation.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Row)]
 pub(crate) struct Save {
     pub(crate) destination: OsString,
     /// A random ID that distinguishes concurrent saves.
     pub(crate) id: String,
     pub(crate) mode: SaveMode,
     /// The partition columns whose fields are no text, so that a value has several spellings.
-    pub(crate) typed_columns: Vec<String>,
+    pub(crate) typed_columns: Vec<(String, Leaf)>,
 }
 
 impl Save {
@@ -181,7 +206,7 @@ impl Save {
 }
 
 /// A file that a task has staged.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Row)]
 pub(crate) struct Part {
     /// The final path below the destination, with `/` between its names.
     pub(crate) name: String,
@@ -204,7 +229,7 @@ pub(crate) const INCOMPLETE_MARKER: &str = "_INCOMPLETE";
 impl Context {
     /// Like [`Self::on_driver`], but for a closure that returns an I/O result. An error keeps its
     /// message, and also its kind if that is listed in `ERROR_KINDS`.
-    pub(crate) fn io_on_driver<T: Data>(&self, f: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    pub(crate) fn io_on_driver<T: Row>(&self, f: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         const ERROR_KINDS: [ErrorKind; 4] = [
             ErrorKind::NotFound,
             ErrorKind::PermissionDenied,

@@ -1,33 +1,33 @@
 //! JSON Lines: one JSON value in each line.
 
 mod array;
-mod exact;
-mod integers;
+mod keys;
+mod reader;
+mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Write};
+use std::ops::Range;
 
 use serde::de::IgnoredAny;
-use serde_json::error::Category;
 
-use self::exact::{Exact, Source};
-use crate::data::Data;
+use self::keys::KeyJudge;
+use self::reader::RowReader;
+use self::writer::RowWriter;
+use crate::Row;
 use crate::files::bad_rows::Place;
-use crate::files::buffered;
-use crate::files::contract::Contract;
-use crate::files::file_system::{Location, map_concurrently};
+use crate::files::file_system::{Location, invalid_data};
 use crate::files::kept_files::{check_columns, check_kept_files};
+use crate::files::layout::{Layout, ROOT};
 use crate::files::listing::InputFile;
-use crate::files::partition_columns::deserialize_row;
-use crate::files::row_type::{FieldInfo, RowType};
-use crate::files::rows::{FileSplit, ReadOptions, RowSink};
-use crate::files::source::parse_split;
+use crate::files::read_options::ReadOptions;
+use crate::files::rows::{FileSplit, RowSink};
+use crate::files::save::WRITE_BUFFER_BYTES;
 use crate::files::text_input::{NOT_UTF8_ERROR, TextInput};
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
-use crate::row::is_derived_row;
-use crate::storage::skipped_fields::check_offsets_in_text;
+use crate::row::value::RowError;
 use crate::storage::task::Halt;
 
 /// The size of the longest line.
@@ -37,12 +37,13 @@ impl Context {
     /// Reads JSON Lines files as a dataset. A file may also be one array of rows.
     ///
     /// Blank lines are skipped, and partition directories such as `day=1` supply additional fields.
-    /// If a line cannot be converted to `T`, the action fails and reports the file and line.
+    /// If a line cannot be converted to `T`, the action fails and reports the file and line. So it does
+    /// if no row of a file has the key of a field, but one has a key that no field reads.
     ///
     /// # Errors
     ///
     /// If `location` cannot be listed, as for [`Self::text_file`], or has no files.
-    pub fn read_json_lines<T: Data>(&self, location: impl Into<Location>) -> io::Result<Rdd<T>> {
+    pub fn read_json_lines<T: Row>(&self, location: impl Into<Location>) -> io::Result<Rdd<T>> {
         self.read_json_lines_with(location, &ReadOptions::default())
     }
 
@@ -50,20 +51,20 @@ impl Context {
     ///
     /// # Errors
     ///
-    /// If `location` cannot be listed or has no files, or lacks a field of a derived row.
-    pub fn read_json_lines_with<T: Data>(
+    /// If `location` cannot be listed or has no files, or an option names no field.
+    pub fn read_json_lines_with<T: Row>(
         &self,
         location: impl Into<Location>,
         options: &ReadOptions,
     ) -> io::Result<Rdd<T>> {
-        self.read_rows(
-            "readJsonLines",
-            &location.into(),
-            options,
-            &|file| Some(leading_rows(file).into_iter().next().unwrap_or_default()),
-            &|files| check_keys(&options.contract::<T>()?, files),
-            read_split,
-        )
+        let mut input = self.find_input::<T>(&location.into(), options)?;
+        input.select_directories(&|file| {
+            Some(leading_rows(file).into_iter().next().unwrap_or_default())
+        })?;
+        let judge = KeyJudge::default();
+        Ok(input.read("readJsonLines", move |split, rows| {
+            read_split(split, &judge, rows)
+        }))
     }
 }
 
@@ -100,103 +101,89 @@ fn keys_at(text: &TextInput<'_>, offset: u64) -> Option<Vec<String>> {
     Some(row.into_keys().collect())
 }
 
-fn check_keys(contract: &Contract, files: &[InputFile]) -> io::Result<()> {
-    if contract.is_empty() {
-        return Ok(());
-    }
-    let keys_of_files = map_concurrently(files, &|file| {
-        io::Result::Ok(BTreeSet::from_iter(
-            leading_rows(file).into_iter().flatten(),
-        ))
-    })?;
-    let keys = Vec::from_iter(BTreeSet::from_iter(keys_of_files.iter().flatten().cloned()));
-    let with_rows = files
-        .iter()
-        .zip(&keys_of_files)
-        .filter(|(_, own)| !own.is_empty());
-    for (file, _) in with_rows.clone() {
-        contract.check_keys(file, &keys)?;
-    }
-    // A row may omit its nulls, so a key that only other files have is no error.
-    let mut lacks = with_rows.filter_map(|(file, own)| {
-        let own = Vec::from_iter(own.iter().cloned());
-        contract.check_keys(file, &own).err()
+fn read_split<T: Row>(
+    split: &FileSplit<'_>,
+    judge: &KeyJudge,
+    rows: &mut RowSink<'_, T>,
+) -> Result<(), Halt> {
+    let failed = |error| split.file.error(error);
+    let text = TextInput::open(split.file).map_err(failed)?;
+    let new_reader = || RowReader::new(split.layout, split.file);
+    let parse = |line: &str| new_reader().read::<T>(line).map(drop);
+    let is_array = array::is_array(&text, split.layout[ROOT].form, &parse).map_err(failed)?;
+    let mut reader = new_reader();
+    let outcome = for_each_value(&text, is_array, &split.range, &mut |value, offset| {
+        let row = value
+            .map_err(|_| RowError::value(NOT_UTF8_ERROR))
+            .and_then(|value| reader.read(value));
+        let bytes = value.map_or_else(|bytes| bytes, str::as_bytes);
+        let place = Place::Text(&text, offset);
+        match row {
+            Ok(row) => rows.push(row, bytes.len()),
+            Err(error) if is_array => {
+                let reason = |error: &dyn std::fmt::Display| {
+                    format!("in the element that starts here: {error}")
+                };
+                // After a syntax error, it is unknown how many rows would be skipped.
+                serde_json::from_slice::<IgnoredAny>(bytes)
+                    .map_err(|it| place.error(&reason(&it)))?;
+                rows.reject(place, bytes, &reason(&error))
+            }
+            Err(error) => rows.reject(place, bytes, &error),
+        }
     });
-    if let Some(lack) = lacks.next() {
-        log::warn!("{lack}");
+    if let Err(Halt::Failed(_)) = outcome {
+        return outcome;
     }
-    Ok(())
+    judge.judge(split.file, split.layout, reader.seen(), &|is_enough| {
+        let mut reader = new_reader();
+        let searched = for_each_value(&text, is_array, &(0..u64::MAX), &mut |value, _| {
+            let _ = value.map(|value| reader.read::<T>(value));
+            if is_enough(reader.seen()) {
+                Err(Halt::LimitReached)
+            } else {
+                Ok(())
+            }
+        });
+        searched.or_else(|halt| {
+            if let Halt::LimitReached = halt {
+                Ok(())
+            } else {
+                Err(halt)
+            }
+        })
+    })?;
+    outcome
 }
 
-fn read_split<T: Data>(split: &FileSplit<'_>, rows: &mut RowSink<'_, T>) -> Result<(), Halt> {
-    let failed = |error| split.file.error(error);
-    let (text, row_type) = (
-        TextInput::open(split.file).map_err(failed)?,
-        RowType::of::<T>(),
-    );
-    let columns = row_type.partition_columns(split.file);
-    // Serde would fill the fields of a struct from an array, by position.
-    let needs_keys = is_derived_row::<T>() && !row_type.fields().is_empty();
-    let parse = |value: &str| {
-        if needs_keys && value.trim_start().starts_with('[') {
-            return Err(serde::de::Error::custom(
-                "an array is no row: use an object",
-            ));
-        }
-        integers::parse_leniently(value, |value| {
-            let mut json = serde_json::Deserializer::from_str(value);
-            let mut row = deserialize_row::<T, _>(Exact(&mut json, &Source::new(value)), &columns);
-            buffered::verify(&mut row);
-            row.and_then(|row| json.end().map(|()| row))
-        })
-    };
-    if !array::is_array(&text, row_type, &|line| parse(line).map(drop)).map_err(failed)? {
-        return parse_split(&text, &split.range, rows, |line| {
+/// Receives the text of a row, or its bytes if they are not UTF-8, and its offset.
+type ValueReader<'a> = &'a mut dyn FnMut(Result<&str, &[u8]>, u64) -> Result<(), Halt>;
+
+fn for_each_value(
+    text: &TextInput<'_>,
+    is_array: bool,
+    range: &Range<u64>,
+    f: ValueReader<'_>,
+) -> Result<(), Halt> {
+    if !is_array {
+        return text.for_each_line(range, &mut |line, offset| {
             // A file made by concatenating other files can have a byte-order mark on any line.
-            let line = line.trim_start_matches('\u{feff}');
-            if line.trim_start().is_empty() {
-                return Ok(None);
+            match line.map(|line| line.trim_start_matches('\u{feff}')) {
+                Some(line) if line.trim_start().is_empty() => Ok(()),
+                line => f(line.ok_or(&[]), offset),
             }
-            parse(line)
-                .map(Some)
-                .map_err(|error| describe_error(&error, line))
         });
     }
     // An array cannot be split, so it belongs to the split with its first byte.
-    if split.range.start > 0 {
+    if range.start > 0 {
         return Ok(());
     }
-    array::for_each_element(&text, |element, offset| {
-        let error = match str::from_utf8(element).map(parse) {
-            Ok(Ok(row)) => return rows.push(row, element.len()),
-            Ok(Err(error)) => error,
-            Err(_) => serde::de::Error::custom(NOT_UTF8_ERROR),
-        };
-        let place = Place::Text(&text, offset);
-        let reason = |error| format!("in the element that starts here: {error}");
-        // After a syntax error, it is unknown how many rows would be skipped.
-        serde_json::from_slice::<IgnoredAny>(element)
-            .map_err(|error| place.error(&reason(error)))?;
-        rows.reject(place, element, &reason(error))
+    array::for_each_element(text, |element, offset| {
+        f(str::from_utf8(element).or(Err(element)), offset)
     })
 }
 
-fn describe_error(error: &serde_json::Error, line: &str) -> String {
-    // The parser sees one line at a time, so its line number is always 1. Remove it.
-    let message = error
-        .to_string()
-        .replace(" at line 1 column ", " at column ");
-    let rest = line.get(error.column().saturating_sub(1)..).unwrap_or("");
-    match error.classify() {
-        Category::Eof => format!("{message}: put each value in one line, as by `jq -c`"),
-        Category::Syntax if rest.starts_with("NaN") || rest.starts_with("Infinity") => {
-            format!("{message}: JSON has no NaN or Infinity, so write null, or use Parquet")
-        }
-        _ => message,
-    }
-}
-
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Like [`Self::save_as_text_file`], but writes JSON Lines files (`part-00000.jsonl` and so
     /// on).
     ///
@@ -208,19 +195,29 @@ impl<T: Data> Rdd<T> {
         let location = location.into();
         check_kept_files(&self.context, &location, &|file| {
             let rows = leading_rows(file);
-            let fields = FieldInfo::all::<T>();
+            let layout = Layout::of::<T>();
+            let fields = Vec::from_iter(layout.fields().iter().map(|field| &layout[*field]));
             // Rows may omit a key, so only the keys that no field has are certain to differ.
-            let known = Vec::from_iter(fields.iter().flat_map(|field| &field.names));
             let mut dropped = BTreeSet::from_iter(rows.iter().flatten().map(String::as_str));
-            dropped.retain(|key| !known.is_empty() && !known.contains(&key));
+            dropped.retain(|key| {
+                !fields.is_empty() && !fields.iter().any(|it| it.has_exact_name(key))
+            });
             check_columns(&location, file, &dropped, &BTreeSet::new())
         })?;
         self.save_parts(&location, ".jsonl", |rows, part, failed| {
-            rows.write_lines(part, failed, |value, line| {
-                super::null_check::check(value)?;
-                check_offsets_in_text(value)?;
-                Ok(serde_json::to_writer(line, &rows.stored(value))?)
-            })
+            let mut writer = RowWriter::new(rows.layout, rows.omitted);
+            rows.for_each(|row| {
+                writer
+                    .write(row)
+                    .map_err(|error| failed(invalid_data(error)))?;
+                // A write of this size bypasses the part's own buffer.
+                if writer.output.len() >= WRITE_BUFFER_BYTES {
+                    part.write_all(&writer.output).map_err(failed)?;
+                    writer.output.clear();
+                }
+                Ok(())
+            })?;
+            Ok(part.write_all(&writer.output).map_err(failed)?)
         })
     }
 }

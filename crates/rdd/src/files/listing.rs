@@ -3,15 +3,19 @@
 pub(super) mod commits;
 mod walk;
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use checked_unpack::Compression;
 use parking_lot::Mutex;
 
-use crate::files::file_system::{ByteStream, Entry, FileSystem, Location, SaveOptions, Version};
+use crate::files::file_system::{
+    ByteStream, Entry, FileSystem, Location, SaveOptions, Version, with_path,
+};
 use crate::files::partition_columns::{self, PartitionColumn};
 use crate::files::pattern::Selector;
 use crate::plan::context::Context;
@@ -53,23 +57,30 @@ impl Listing {
     pub(crate) fn from_driver(context: &Context, location: &Location) -> io::Result<Self> {
         Ok(Self::new(
             location,
-            context.io_on_driver(|| list(location))?,
+            context.io_on_driver(|| list_all(location))?,
         ))
     }
 
     /// Lists the files in this process.
     pub(crate) fn of_location(location: &Location) -> io::Result<Self> {
-        Ok(Self::new(location, list(location)?))
+        Ok(Self::new(location, list_all(location)?))
     }
 
-    fn new(location: &Location, listed: Vec<ListedFile>) -> Self {
-        let input_file = |(path, version, partition_columns): ListedFile| InputFile {
-            file_system: location.file_system.clone(),
-            path: path.into(),
-            version,
-            partition_columns,
-        };
-        Self::of(listed.into_iter().map(input_file).collect())
+    fn new(location: &Location, listed: Vec<Vec<ListedFile>>) -> Self {
+        let inputs = std::iter::once(location)
+            .chain(&location.others)
+            .zip(listed);
+        let files = inputs.flat_map(|(input, listed)| {
+            listed
+                .into_iter()
+                .map(|(path, version, partition_columns)| InputFile {
+                    file_system: input.file_system.clone(),
+                    path: path.into(),
+                    version,
+                    partition_columns,
+                })
+        });
+        Self::of(files.collect())
     }
 
     pub(crate) fn of(files: Vec<InputFile>) -> Self {
@@ -133,7 +144,8 @@ impl DeferredListing {
     pub(crate) fn get(&self) -> Result<Arc<Listing>, TaskError> {
         let mut result = self.result.lock();
         if result.is_err() && self.may_retry {
-            *result = list(&self.location).map(|files| Listing::new(&self.location, files).into());
+            *result =
+                list_all(&self.location).map(|files| Listing::new(&self.location, files).into());
         }
         result.as_ref().cloned().map_err(|error| TaskError::Source {
             path: self.location.path.clone(),
@@ -146,11 +158,46 @@ impl DeferredListing {
     }
 }
 
+/// Returns the files of each input that no earlier input has.
+fn list_all(location: &Location) -> io::Result<Vec<Vec<ListedFile>>> {
+    let mut listed = vec![list(location)?];
+    for other in &location.others {
+        listed.push(list(other).map_err(|error| with_path(&other.path, &error))?);
+    }
+    let mut seen = HashSet::new();
+    for (input, files) in std::iter::once(location)
+        .chain(&location.others)
+        .zip(&mut listed)
+    {
+        // Two object stores can have different objects of the same name.
+        let store = format!("{:?}", input.file_system);
+        files.retain(|(path, version, _)| {
+            seen.insert((store.clone(), PathBuf::from(path), version.tag.clone()))
+        });
+    }
+    let paths: HashSet<&Path> = seen.iter().map(|(_, path, _)| path.as_path()).collect();
+    let mut compressed = paths
+        .iter()
+        .filter(|path| Compression::of_name(path).is_some());
+    match compressed.find(|path| paths.contains(&*path.with_extension(""))) {
+        Some(path) => Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            format!(
+                "{} is there compressed and not, so its rows would count twice: remove one, or \
+                 select one with a pattern",
+                path.with_extension("").display()
+            ),
+        )),
+        None => Ok(listed),
+    }
+}
+
 fn list(location: &Location) -> io::Result<Vec<ListedFile>> {
     let Location {
         file_system,
         path,
         saving,
+        ..
     } = location;
     if !saving.partition_columns.is_empty() {
         let message = "partition_by is for saving: omit it, and the columns are found by name";

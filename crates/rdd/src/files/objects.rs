@@ -3,7 +3,6 @@
 mod commit;
 mod files;
 
-use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
@@ -11,12 +10,8 @@ use blocking_store::object_store::path::{Path, PathPart};
 use blocking_store::object_store::{Error, ObjectStore};
 use blocking_store::{BlockingStore, RuntimeHandle, is_denied, optional};
 
-use crate::data::Data;
 use crate::files::checkpoint::Storage;
 use crate::files::file_system::{Location, SaveOptions};
-use crate::plan::context::Context;
-use crate::plan::job::JobError;
-use crate::plan::rdd::Rdd;
 
 /// A handle to the objects under one prefix of an object store.
 #[derive(Clone, Debug)]
@@ -87,6 +82,7 @@ impl Objects {
             file_system: Arc::new(self.clone()),
             path: self.key(name).as_ref().into(),
             saving: SaveOptions::default(),
+            others: Vec::new(),
         }
     }
 
@@ -135,28 +131,5 @@ impl Storage for Objects {
             return Ok(());
         }
         Ok(self.store.delete(&key)?)
-    }
-}
-
-impl Context {
-    /// Like [`Self::text_file`], but reads the lines of the object `name`. If no such object
-    /// exists, `name` is treated as a directory-like prefix or as a pattern.
-    ///
-    /// # Panics
-    ///
-    /// If `partitions` is 0.
-    pub fn text_object(&self, objects: &Objects, name: &str, partitions: usize) -> Rdd<String> {
-        self.lines(objects.location(name), partitions)
-    }
-}
-
-impl<T: Data + Display> Rdd<T> {
-    /// Like [`Self::save_as_text_file`], but writes objects under the prefix `name`.
-    ///
-    /// # Errors
-    ///
-    /// [`JobError`] if the job fails, or there are objects below `name` already.
-    pub fn save_as_text_objects(&self, objects: &Objects, name: &str) -> Result<(), JobError> {
-        self.save_as_text_file(objects.location(name))
     }
 }

@@ -1,19 +1,18 @@
-//! Common code of the row readers: options, splits and batching.
+//! What the readers of all formats share: their input, its splits, and batching.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
-use std::mem::needs_drop;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::data::Data;
-use crate::files::bad_rows::{BadRow, BadRows, Place};
-use crate::files::condition::{Condition, Test, Tree};
-use crate::files::contract::Contract;
+use crate::Row;
+use crate::files::bad_rows::{BadRow, BadRows, Place, Tally};
+use crate::files::condition::{Test, Tree};
 use crate::files::file_system::{Location, invalid_data, map_concurrently, with_path};
+use crate::files::layout::Layout;
 use crate::files::listing::{InputFile, Listing};
 use crate::files::partition_columns::{PartitionColumn, stored_column_error};
-use crate::files::row_type::{FieldInfo, field_type, is_no_text, is_number, names_match};
+use crate::files::read_options::{ReadOptions, Settings};
 use crate::plan::context::Context;
 use crate::plan::rdd::Rdd;
 use crate::storage::batch::{BATCH_BYTES, Batcher, Target, batch_length};
@@ -22,89 +21,11 @@ use crate::storage::task::{Halt, TaskContext};
 /// The range of default split sizes.
 const SPLIT_BYTES: Range<u64> = 1 << 20..64 << 20;
 
-/// Options for reading rows, in any format.
-#[derive(Clone, Debug, Default)]
-#[must_use]
-pub struct ReadOptions {
-    partitions: Option<usize>,
-    bad_rows: Option<BadRows>,
-    conditions: Vec<Tree<Test>>,
-    optional_columns: Vec<String>,
-}
-
-impl ReadOptions {
-    /// Sets the number of partitions. The default is the context's parallelism, adjusted so that a
-    /// partition has about 1 to 64 MiB of input.
-    ///
-    /// # Panics
-    ///
-    /// If `partitions` is 0.
-    pub fn partitions(mut self, partitions: usize) -> Self {
-        assert!(partitions > 0, "a dataset has at least one partition");
-        self.partitions = Some(partitions);
-        self
-    }
-
-    /// Reads only the rows that meet `condition`, and the conditions of earlier calls.
-    ///
-    /// In a partition directory that it excludes, only the column names of each file are read.
-    /// In Parquet it may also test stored columns, and row groups are then skipped by their
-    /// statistics. The other formats refuse a column that is no directory, or that a file stores.
-    pub fn filter(mut self, condition: Condition) -> Self {
-        self.conditions.push(condition.0);
-        self
-    }
-
-    /// States that files may lack these columns, whose fields are then `None`. Any other missing
-    /// column is an error. In Parquet, a path such as `address.zip` names a nested field.
-    pub fn may_be_absent(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        let columns = columns.into_iter().map(Into::into);
-        self.optional_columns.extend(columns);
-        self
-    }
-
-    pub(crate) fn contract<T: Data>(&self) -> io::Result<Contract> {
-        Contract::of::<T>(&self.optional_columns)
-    }
-
-    /// Lets each condition find its column under any name that a field of `T` accepts.
-    pub(crate) fn with_aliases<T: Data>(&self) -> Self {
-        let mut options = self.clone();
-        let fields = FieldInfo::all::<T>();
-        for test in options.conditions.iter_mut().flat_map(Tree::leaves) {
-            let field = fields.iter().find(|it| it.has_name(&test.column));
-            let names = field.into_iter().flat_map(|field| &field.names);
-            test.aliases = names.map(ToString::to_string).collect();
-        }
-        options
-    }
-
-    pub(crate) fn tests_column(&self, column: &str) -> bool {
-        let mut condition = Tree::All(self.conditions.clone());
-        let tests = condition.leaves();
-        tests.iter().any(|test| test.is_about(column))
-    }
-
-    /// Fails if the options name columns, for a format that has none.
-    pub(crate) fn check_no_columns(&self) -> io::Result<()> {
-        if self.optional_columns.is_empty() {
-            return Ok(());
-        }
-        let message = "these lines have no columns: omit may_be_absent";
-        Err(io::Error::new(ErrorKind::InvalidInput, message))
-    }
-
-    /// Skips rows that cannot be converted, and counts them. By default they fail the action.
-    pub fn skip_bad_rows(mut self, count: &BadRows) -> Self {
-        self.bad_rows = Some(count.clone());
-        self
-    }
-}
-
 /// What a task does with a row that it cannot convert.
 enum OnBadRow<'a> {
     Fail,
-    Count(&'a mut u64),
+    /// Skips it, unless the task has skipped so many already.
+    Skip(Option<u64>),
     Report(&'a mut dyn FnMut(BadRow) -> Result<(), Halt>),
 }
 
@@ -117,9 +38,10 @@ pub(crate) struct RowSink<'a, T> {
     batch: Vec<T>,
     bytes: usize,
     on_bad_row: OnBadRow<'a>,
+    tally: Tally,
 }
 
-impl<'a, T> RowSink<'a, T> {
+impl<'a, T: Row> RowSink<'a, T> {
     fn new(task: &'a TaskContext<'a>, target: Target<'a, T>, on_bad_row: OnBadRow<'a>) -> Self {
         Self {
             task,
@@ -128,6 +50,7 @@ impl<'a, T> RowSink<'a, T> {
             batch: Vec::new(),
             bytes: 0,
             on_bad_row,
+            tally: Tally::default(),
         }
     }
 
@@ -135,13 +58,14 @@ impl<'a, T> RowSink<'a, T> {
     /// size in memory.
     #[inline(always)]
     pub(crate) fn push(&mut self, row: T, bytes: usize) -> Result<(), Halt> {
-        if const { needs_drop::<T>() }
+        if T::ALLOCATES
             && let Target::Elements(sink) = &mut self.target
         {
             self.uncounted += 1;
             if self.uncounted == batch_length::<T>() {
-                self.task
-                    .count_records(std::mem::take(&mut self.uncounted))?;
+                let count = std::mem::take(&mut self.uncounted);
+                self.tally.good += count as u64;
+                self.task.count_records(count)?;
             }
             return sink(row);
         }
@@ -154,7 +78,7 @@ impl<'a, T> RowSink<'a, T> {
         Ok(())
     }
 
-    /// Adds at most [`batch_length`] rows that have no data on the heap.
+    /// Adds a batch whose size is within the limits.
     #[cfg(feature = "parquet")]
     pub(crate) fn push_batch(&mut self, rows: Vec<T>) -> Result<(), Halt> {
         self.flush()?;
@@ -172,8 +96,11 @@ impl<'a, T> RowSink<'a, T> {
     ) -> Result<(), Halt> {
         match &mut self.on_bad_row {
             OnBadRow::Fail => Err(place.error(reason)),
-            OnBadRow::Count(count) => {
-                **count += 1;
+            OnBadRow::Skip(Some(limit)) if self.tally.bad == *limit => Err(place.error(&format!(
+                "{reason}; over {limit} rows are bad: see BadRows::at_most"
+            ))),
+            OnBadRow::Skip(_) => {
+                self.tally.bad += 1;
                 Ok(())
             }
             OnBadRow::Report(report) => report(place.bad_row(text, reason)?),
@@ -182,8 +109,9 @@ impl<'a, T> RowSink<'a, T> {
 
     fn flush(&mut self) -> Result<(), Halt> {
         self.bytes = 0;
-        self.task
-            .count_records(self.batch.len() + std::mem::take(&mut self.uncounted))?;
+        let count = self.batch.len() + std::mem::take(&mut self.uncounted);
+        self.tally.good += count as u64;
+        self.task.count_records(count)?;
         if self.batch.is_empty() {
             return Ok(());
         }
@@ -194,6 +122,7 @@ impl<'a, T> RowSink<'a, T> {
 /// A task's share of one file: the rows, or row groups, that start in `range`.
 pub(crate) struct FileSplit<'a> {
     pub(crate) listing: &'a Listing,
+    pub(crate) layout: &'a Layout,
     pub(crate) file: &'a InputFile,
     pub(crate) range: Range<u64>,
 }
@@ -204,133 +133,84 @@ type StoredNames<'a> = &'a (dyn Fn(&InputFile) -> Option<Vec<String>> + Sync);
 
 /// Reads one partition.
 type ReadFn<T> = dyn Fn(usize, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync;
-/// Checks the selected files against the row type.
-type CheckFiles<'a> = &'a dyn Fn(&[InputFile]) -> io::Result<()>;
 
-impl Context {
-    pub(crate) fn read_rows<T: Data, F>(
-        &self,
-        operator: &'static str,
-        location: &Location,
-        options: &ReadOptions,
-        stored_names: StoredNames<'_>,
-        check: CheckFiles<'_>,
-        read: F,
-    ) -> io::Result<Rdd<T>>
-    where
-        F: Fn(&FileSplit<'_>, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync + 'static,
-    {
-        let options = &options.with_aliases::<T>();
-        let (files, condition) = self.files_and_condition(location, options, field_type::<T>)?;
-        let listing = self.list_selected(files, condition, stored_names)?;
-        self.io_on_driver(|| check(&listing.files))?;
-        Ok(self.read_listed(operator, listing, options, read))
-    }
+/// The files of a dataset, and the options with which they are read. It is the driver's in every
+/// process.
+pub(crate) struct Input {
+    context: Context,
+    pub(crate) files: Vec<InputFile>,
+    pub(crate) layout: Arc<Layout>,
+    pub(crate) condition: Tree<Test>,
+    settings: Settings,
+    bad_rows: Option<BadRows>,
+}
 
-    /// Lists the files whose directories meet the condition.
-    fn list_selected(
-        &self,
-        mut files: Vec<InputFile>,
-        mut condition: Tree<Test>,
-        stored_names: StoredNames<'_>,
-    ) -> io::Result<Listing> {
-        let tests = condition.leaves();
-        if !tests.is_empty() {
-            for column in files
-                .iter_mut()
-                .flat_map(|file| &mut file.partition_columns)
-            {
-                column.is_tested = tests.iter().any(|test| test.is_about(&column.name));
-            }
-            let have_rows = self.io_on_driver(|| {
-                map_concurrently(&files, &|file| {
-                    let Some(names) = stored_names(file) else {
-                        return Ok(false);
-                    };
-                    let hidden = file.partition_columns.iter().find(|column| {
-                        column.is_tested && names.iter().any(|name| names_match(name, &column.name))
-                    });
-                    let has_rows = file.version.length != Some(0);
-                    hidden.map_or(Ok(has_rows), |column| {
-                        Err(with_path(
-                            &file.path,
-                            &invalid_data(stored_column_error(&column.name)),
-                        ))
-                    })
-                })
-            })?;
-            // A partitioned save without rows leaves one file, and no directory.
-            let mut have_rows = have_rows.into_iter();
-            files.retain(|_| have_rows.next() == Some(true));
+impl Input {
+    /// Keeps the files whose directories meet the condition, for a format in which only those can
+    /// be tested.
+    pub(crate) fn select_directories(&mut self, stored_names: StoredNames<'_>) -> io::Result<()> {
+        let tests = self.condition.leaves();
+        if tests.is_empty() {
+            return Ok(());
         }
-        let mut selected = Vec::new();
-        for file in files {
-            if condition.selects(&file)? {
-                selected.push(file);
-            }
-        }
-        Ok(Listing::of(selected))
-    }
-
-    /// Returns the driver's files and condition in every process. A directory has no type, so it
-    /// takes that of its field. Without a field, it is a number if all its values are.
-    pub(crate) fn files_and_condition(
-        &self,
-        location: &Location,
-        options: &ReadOptions,
-        field_type: fn(&str) -> Option<&'static str>,
-    ) -> io::Result<(Vec<InputFile>, Tree<Test>)> {
-        let mut files = Listing::from_driver(self, location)
-            .map_err(|error| with_path(&location.path, &error))?
-            .files;
-        for column in files
+        let layout = &*self.layout;
+        for column in self
+            .files
             .iter_mut()
             .flat_map(|file| &mut file.partition_columns)
         {
-            if matches!(column.value.as_deref(), Some("" | "NULL"))
-                && field_type(&column.name).is_some_and(is_no_text)
-            {
-                column.value = None;
-            }
+            column.is_tested = tests.iter().any(|test| test.is_about(&column.name, layout));
         }
-        let mut condition = self.on_driver(|| Tree::All(options.conditions.clone()));
-        for test in condition.leaves() {
-            let directories = files.iter().flat_map(|file| &file.partition_columns);
-            let mut tested = directories.filter(|column| test.is_about(&column.name));
-            let is_numeric = match field_type(&test.column) {
-                Some(name) => is_number(name),
-                None => tested.clone().all(PartitionColumn::is_integer_or_null),
+        let has_rows = |file: &InputFile| {
+            let Some(names) = stored_names(file) else {
+                return Ok(false);
             };
-            let has_directories = tested.next().is_some();
-            if is_numeric && has_directories {
-                test.parse_number();
+            let is_tested = |name: &&String| tests.iter().any(|test| test.is_about(name, layout));
+            let mut directories = file.partition_columns.iter();
+            match names
+                .iter()
+                .find(is_tested)
+                .filter(|_| directories.any(|it| it.is_tested))
+            {
+                Some(name) => Err(with_path(
+                    &file.path,
+                    &invalid_data(stored_column_error(name)),
+                )),
+                None => Ok(file.version.length != Some(0)),
             }
-            if field_type(&test.column) == Some("char") {
-                test.mark_character();
-            }
-            #[cfg(feature = "parquet")]
-            if let Some(name) = field_type(&test.column).filter(|_| has_directories) {
-                test.parse_time(name);
+        };
+        let have_rows = self
+            .context
+            .io_on_driver(|| map_concurrently(&self.files, &has_rows))?;
+        // A partitioned save without rows leaves one file, and no directory.
+        for (file, has_rows) in std::mem::take(&mut self.files).into_iter().zip(have_rows) {
+            if has_rows && self.condition.selects(&file, layout)? {
+                self.files.push(file);
             }
         }
-        Ok((files, condition))
+        Ok(())
     }
 
-    pub(crate) fn read_listed<T: Data, F>(
-        &self,
-        operator: &'static str,
-        listing: Listing,
-        options: &ReadOptions,
-        read: F,
-    ) -> Rdd<T>
+    fn partitions(&self, bytes: u64) -> usize {
+        let splits = |size| usize::try_from(bytes.div_ceil(size).max(1)).unwrap_or(usize::MAX);
+        let even = splits(SPLIT_BYTES.end).next_multiple_of(self.context.parallelism());
+        let default = self.context.send(even.min(splits(SPLIT_BYTES.start)));
+        self.settings.partitions.unwrap_or(default)
+    }
+
+    /// Returns the dataset, whose tasks call `read` for each of their files.
+    pub(crate) fn read<T: Row, F>(mut self, operator: &'static str, read: F) -> Rdd<T>
     where
         F: Fn(&FileSplit<'_>, &mut RowSink<'_, T>) -> Result<(), Halt> + Send + Sync + 'static,
     {
-        let (partitions, skips) = self.resolve_options(options, listing.bytes());
+        let listing = Listing::of(std::mem::take(&mut self.files));
+        let partitions = self.partitions(listing.bytes());
+        let layout = self.layout;
         let read_partition = Arc::new(move |p, rows: &mut RowSink<'_, T>| {
             for (file, range) in listing.split(p, partitions) {
                 let split = FileSplit {
                     listing: &listing,
+                    layout: &layout,
                     file,
                     range,
                 };
@@ -338,29 +218,82 @@ impl Context {
             }
             rows.flush()
         });
-        let bad_rows = options.bad_rows.as_ref().filter(|_| skips);
-        let add_count = bad_rows.map(|bad_rows| {
+        let limit = self.settings.bad_rows_max;
+        let bad_rows = self.bad_rows.filter(|_| self.settings.skips_bad_rows);
+        let counter = bad_rows.map(|bad_rows| {
             let read_partition = read_partition.clone();
             bad_rows.add_reader(Box::new(move |context| {
                 context.find_bad_rows(partitions, read_partition.clone())
             }))
         });
+        let for_tasks = counter.clone();
         let compute = move |p, task: &TaskContext<'_>, mut target: Target<'_, T>| {
-            let mut count = 0;
-            let on_bad_row = match add_count {
-                Some(_) => OnBadRow::Count(&mut count),
-                None => OnBadRow::Fail,
-            };
-            let result = read_partition(p, &mut RowSink::new(task, target.reborrow(), on_bad_row));
-            if let (Some(add_count), 1..) = (&add_count, count) {
-                add_count(p, count);
+            let on_bad_row = for_tasks
+                .as_ref()
+                .map_or(OnBadRow::Fail, |_| OnBadRow::Skip(limit));
+            let mut rows = RowSink::new(task, target.reborrow(), on_bad_row);
+            let result = read_partition(p, &mut rows);
+            if let Some(counter) = &for_tasks {
+                rows.tally.good += rows.uncounted as u64;
+                counter.report(p, rows.tally);
             }
             result
         };
-        self.unbatched_rdd(operator, partitions, vec![], None, compute)
+        let rdd = self
+            .context
+            .unbatched_rdd(operator, partitions, vec![], None, compute);
+        if let Some(counter) = counter {
+            rdd.lineage
+                .verdict
+                .get_or_init(|| Box::new(move || counter.judge(partitions, limit)));
+        }
+        rdd
+    }
+}
+
+impl Context {
+    pub(crate) fn find_input<T: Row>(
+        &self,
+        location: &Location,
+        options: &ReadOptions,
+    ) -> io::Result<Input> {
+        let settings = self.send(options.settings.clone());
+        let mut layout = Layout::of::<T>();
+        settings.apply_to(&mut layout)?;
+        let mut files = Listing::from_driver(self, location)
+            .map_err(|error| with_path(&location.path, &error))?
+            .files;
+        for file in &mut files {
+            for column in &mut file.partition_columns {
+                let is_typed = layout
+                    .field_for(&column.name)
+                    .is_some_and(|field| layout[field].is_typed());
+                column
+                    .value
+                    .take_if(|text| is_typed && matches!(text.as_str(), "" | "NULL"));
+            }
+            file.partition_columns
+                .extend(settings.file_column.iter().map(|name| PartitionColumn {
+                    name: name.clone(),
+                    value: Some(file.path.display().to_string()),
+                    is_tested: false,
+                }));
+        }
+        let mut condition = Tree::All(settings.conditions.clone());
+        for test in condition.leaves() {
+            test.resolve(&layout, &files)?;
+        }
+        Ok(Input {
+            context: self.clone(),
+            files,
+            layout: Arc::new(layout),
+            condition,
+            settings,
+            bad_rows: options.bad_rows.clone(),
+        })
     }
 
-    fn find_bad_rows<T: Data>(&self, partitions: usize, read: Arc<ReadFn<T>>) -> Rdd<BadRow> {
+    fn find_bad_rows<T: Row>(&self, partitions: usize, read: Arc<ReadFn<T>>) -> Rdd<BadRow> {
         self.rdd("badRows", partitions, vec![], None, move |p, task, sink| {
             let mut bad_rows = Batcher::to(Target::Batches(sink));
             let (mut ignore, mut report) = (|_| Ok(()), |row| bad_rows.push(row));
@@ -370,20 +303,6 @@ impl Context {
                 &mut RowSink::new(task, good_rows, OnBadRow::Report(&mut report)),
             )?;
             bad_rows.flush()
-        })
-    }
-
-    /// Returns the number of partitions, and whether bad rows are skipped.
-    fn resolve_options(&self, options: &ReadOptions, bytes: u64) -> (usize, bool) {
-        let splits = |size| usize::try_from(bytes.div_ceil(size).max(1)).unwrap_or(usize::MAX);
-        let default = self
-            .parallelism()
-            .clamp(splits(SPLIT_BYTES.end), splits(SPLIT_BYTES.start));
-        self.on_driver(|| {
-            (
-                options.partitions.unwrap_or(default),
-                options.bad_rows.is_some(),
-            )
         })
     }
 }

@@ -8,19 +8,15 @@
 #[cfg(feature = "zstd")]
 mod compressed;
 mod directories;
-mod projection;
 
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
-use serde::Serialize;
-
-use self::directories::{Directories, check_columns};
-use self::projection::{Columns, Projection};
-use crate::data::Data;
+use self::directories::{Directories, find_columns};
+use crate::Row;
 use crate::files::file_system::{AttemptFile, Location, Part, Save, with_sharing_hint};
+use crate::files::layout::Layout;
 use crate::files::listing::commits::check_accepts_files;
-use crate::files::row_type::{RowType, field_type, is_no_text};
 use crate::files::save_mode::{PLACEHOLDER_PREFIX, SaveMode};
 use crate::plan::context::Context;
 use crate::plan::job::{Job, JobError};
@@ -39,7 +35,7 @@ pub(crate) type PartWriter = BufWriter<Box<dyn AttemptFile>>;
 /// Converts a write error into a task error that names the part file.
 pub(crate) type PartError<'a> = &'a dyn Fn(io::Error) -> TaskError;
 
-impl<T: Data + Display> Rdd<T> {
+impl<T: Row + Display> Rdd<T> {
     /// Saves the dataset in a new directory, with one file per partition (`part-00000` and so on)
     /// and one line per element.
     ///
@@ -60,8 +56,9 @@ impl<T: Data + Display> Rdd<T> {
 /// The rows that a format writes to one file.
 pub(crate) struct PartRows<'a, T> {
     pub(crate) task: &'a TaskContext<'a>,
-    /// The columns that the file must omit, because its directory's name has their values.
-    pub(crate) partition_columns: &'a [String],
+    pub(crate) layout: &'a Layout,
+    /// The slots that the file must omit, because its directory's name has their values.
+    pub(crate) omitted: &'a [usize],
     #[cfg_attr(not(feature = "parquet"), expect(dead_code))]
     pub(crate) uses_zstd: bool,
     read: &'a dyn Fn(CowSink<'_, T>) -> Result<(), Halt>,
@@ -69,7 +66,7 @@ pub(crate) struct PartRows<'a, T> {
     unbatched: Option<&'a ComputeEachFn<T>>,
 }
 
-impl<T: Data> PartRows<'_, T> {
+impl<T: Row> PartRows<'_, T> {
     pub(crate) fn for_each_batch(&self, sink: CowSink<'_, T>) -> Result<(), Halt> {
         (self.read)(sink)
     }
@@ -89,11 +86,6 @@ impl<T: Data> PartRows<'_, T> {
         }
     }
 
-    /// Returns `row` without the partition columns.
-    pub(crate) fn stored<'a>(&'a self, row: &'a T) -> impl Serialize {
-        Projection(row, Columns::Except(self.partition_columns))
-    }
-
     pub(crate) fn write_lines(
         &self,
         part: &mut PartWriter,
@@ -110,7 +102,7 @@ impl<T: Data> PartRows<'_, T> {
 type WriteFn<T> =
     dyn Fn(&PartRows<'_, T>, &mut PartWriter, PartError<'_>) -> Result<(), Halt> + Send + Sync;
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Saves the dataset. `write` is called once for each file.
     pub(crate) fn save_parts(
         &self,
@@ -121,13 +113,7 @@ impl<T: Data> Rdd<T> {
         + Sync
         + 'static,
     ) -> Result<(), JobError> {
-        let committer = Committer::begin(
-            &self.context,
-            location,
-            suffix,
-            RowType::of::<T>,
-            field_type::<T>,
-        )?;
+        let committer = Committer::begin(&self.context, location, suffix, Layout::of::<T>())?;
         let (rdd, shared) = (self.clone(), committer.clone());
         let task =
             move |_, task: &TaskContext<'_>| rdd.write_parts(task, &shared, &write).map(Output::of);
@@ -141,12 +127,13 @@ impl<T: Data> Rdd<T> {
         write: &WriteFn<T>,
     ) -> Result<Vec<Part>, Halt> {
         let saving = &committer.location.saving;
-        let (partition, columns) = (task.partition(), &*saving.partition_columns);
+        let partition = task.partition();
+        let columns = &committer.partition_slots[..];
         let write_part = |directory: &str, read: &dyn Fn(CowSink<'_, T>) -> Result<(), Halt>| {
-            let partition_columns = if directory.is_empty() { &[] } else { columns };
             let rows = PartRows {
                 task,
-                partition_columns,
+                layout: &committer.layout,
+                omitted: if directory.is_empty() { &[] } else { columns },
                 uses_zstd: saving.uses_zstd,
                 read,
                 unbatched: self.unbatched().filter(|_| columns.is_empty()),
@@ -161,7 +148,10 @@ impl<T: Data> Rdd<T> {
             })?]);
         }
         // Grouping the rows first, within the task's budget, keeps only one file open.
-        let (mut directories, mut groups) = (Directories::new(columns), BlockWriter::new(task, 0));
+        let (mut directories, mut groups) = (
+            Directories::new(&committer.layout, columns),
+            BlockWriter::new(task, 0),
+        );
         self.partition_cow(partition, task, &mut |batch| {
             for_each_owned(batch, |row| {
                 let number = directories
@@ -192,6 +182,8 @@ struct Committer {
     location: Location,
     save: Save,
     suffix: &'static str,
+    layout: Layout,
+    partition_slots: Vec<usize>,
 }
 
 impl Committer {
@@ -199,20 +191,29 @@ impl Committer {
         context: &Context,
         location: &Location,
         suffix: &'static str,
-        row_type: fn() -> RowType,
-        field_type: fn(&str) -> Option<&'static str>,
+        layout: Layout,
     ) -> Result<Self, JobError> {
         context.check_runs_any_job("a save")?;
         let saving = context.send(location.saving.clone());
-        if !saving.partition_columns.is_empty() {
-            check_columns(&saving.partition_columns, row_type().fields())
-                .map_err(|error| write_error(location, &error))?;
-        } else if saving.mode == SaveMode::ReplacePartitions {
+        if !location.others.is_empty() {
+            return Err(write_error(
+                location,
+                &"Location::all is for reading: save to one place",
+            ));
+        }
+        let partition_slots = find_columns(&saving.partition_columns, &layout)
+            .map_err(|error| write_error(location, &error))?;
+        if partition_slots.is_empty() && saving.mode == SaveMode::ReplacePartitions {
             let message = "replace_partitions needs partition_by: add it, or use overwrite";
             return Err(write_error(location, &message));
         }
-        let mut typed_columns = saving.partition_columns.to_vec();
-        typed_columns.retain(|column| field_type(column).is_some_and(is_no_text));
+        let typed = partition_slots
+            .iter()
+            .map(|slot| &layout[*slot])
+            .filter(|slot| slot.is_typed());
+        let typed_columns = typed
+            .filter_map(|slot| Some((slot.name().to_owned(), slot.leaf()?)))
+            .collect();
         let save = context.io_on_driver(|| {
             let destination = location.file_system.absolute(&location.path)?.into();
             let save = Save {
@@ -235,6 +236,8 @@ impl Committer {
             },
             save,
             suffix,
+            layout,
+            partition_slots,
         })
     }
 

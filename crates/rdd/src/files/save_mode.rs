@@ -5,18 +5,18 @@ use std::ffi::OsStr;
 use std::io;
 
 use checked_unpack::Compression;
-use chrono::{DateTime, FixedOffset};
-use serde::{Deserialize, Serialize};
 
+use crate::Row;
 use crate::files::commit_logs::is_log_entry;
 use crate::files::partition_columns::{self, PartitionColumn};
 use crate::files::pattern::is_hidden;
-use crate::files::spelling::standard_timestamp;
+use crate::row::schema::Leaf;
+use crate::row::value::{Value, Zone};
 
 /// The start of the name of a file that holds only the columns of an empty, partitioned result.
 pub(crate) const PLACEHOLDER_PREFIX: &str = "empty-";
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Row)]
 pub(crate) enum SaveMode {
     /// The destination must not exist.
     #[default]
@@ -40,7 +40,7 @@ impl SaveMode {
         self,
         old: Vec<String>,
         new: &[&str],
-        typed_columns: &[String],
+        typed_columns: &[(String, Leaf)],
     ) -> io::Result<Update> {
         let values_of = |name: &str| partition_values(directory_of(name), typed_columns);
         let new_directories: HashSet<_> = new.iter().map(|name| values_of(name)).collect();
@@ -109,50 +109,48 @@ fn directory_of(name: &str) -> &str {
 }
 
 /// Returns the columns and values of a directory, in a form that is the same for all writers.
-fn partition_values(directory: &str, typed_columns: &[String]) -> Vec<(String, Option<String>)> {
+fn partition_values(
+    directory: &str,
+    typed_columns: &[(String, Leaf)],
+) -> Vec<(String, Option<String>)> {
     let columns = partition_columns::parse(directory.split('/').map(OsStr::new));
     let normalize = |column: PartitionColumn| {
-        let value = match typed_columns.contains(&column.name) {
-            true => column.value.and_then(|text| normal_spelling(&text)),
-            false => column.value,
+        let value = match typed_columns.iter().find(|(name, _)| *name == column.name) {
+            Some((_, leaf)) => column.value.and_then(|text| normal_spelling(text, *leaf)),
+            None => column.value,
         };
         (column.name, value)
     };
     columns.into_iter().map(normalize).collect()
 }
 
-/// Removes what can differ between equal numbers, booleans, times or UUIDs. `None` is null.
-fn normal_spelling(text: &str) -> Option<String> {
-    if matches!(text, "" | "NULL") {
+/// Returns the same text for all spellings that a field reads as the same value. `None` is null.
+fn normal_spelling(text: String, leaf: Leaf) -> Option<String> {
+    if matches!(text.as_str(), "" | "NULL") {
         return None;
     }
-    let mut text = match standard_timestamp(text).parse::<DateTime<FixedOffset>>() {
-        Ok(time) => time.naive_utc().to_string(),
-        Err(_) => text.to_ascii_lowercase(),
-    };
-    match text.as_str() {
-        "true" | "t" => return Some("1".into()),
-        "false" | "f" => return Some(String::new()),
-        _ => {}
-    }
-    if let Some(number) = text.parse::<f64>().ok().filter(|_| text.contains('e')) {
-        text = number.to_string();
-    }
-    let mut without_zone = ["+00:00", "+0000", "+00", "z"]
-        .iter()
-        .filter(|_| text.contains(':'));
-    let local = without_zone.find_map(|zone| text.strip_suffix(zone));
-    let mut text = local.unwrap_or(&text);
-    if text.contains('.') {
-        text = text.trim_end_matches('0').trim_end_matches('.');
-    }
-    let sign = if text.starts_with('-') { "-" } else { "" };
-    // Each part of a date or a time may be padded, and the last parts of a time may be omitted.
-    let parts = text
-        .trim_start_matches(['-', '+'])
-        .split(['-', ':', 't', ' ']);
-    let parts = Vec::from_iter(parts.map(|part| part.trim_start_matches('0')));
-    Some(format!("{sign}{}", parts.join(":").trim_end_matches(':')))
+    let mut scratch = Vec::new();
+    let converted = Value::Text(&text)
+        .to_leaf(leaf, &mut scratch)
+        .or_else(|error| {
+            // Spark writes an instant without its offset.
+            let local = Value::Text(&text)
+                .to_local()
+                .ok()
+                .filter(|_| leaf.is_instant());
+            local
+                .map(|time| Value::Timestamp(time, Zone::UTC))
+                .ok_or(error)
+        });
+    let normal = converted.and_then(|value| Ok(value.to_text(&mut Vec::new())?.to_owned()));
+    Some(match normal {
+        Ok(number) if leaf == Leaf::Decimal && number.contains('.') => number
+            .trim_end_matches('0')
+            .trim_end_matches('.')
+            .to_owned(),
+        Ok(normal) => normal,
+        Err(_) => text,
+    })
 }
 
 /// Returns the partition columns of a file, and the extension of its format.
@@ -165,38 +163,4 @@ fn layout(name: &str) -> (Vec<&str>, &str) {
     };
     let extension = uncompressed.rsplit_once('.').map_or("", |(_, end)| end);
     (columns.map(|(column, _)| column).collect(), extension)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::normal_spelling;
-
-    #[test]
-    fn only_equal_values_have_one_normal_spelling() {
-        let values: [&[&str]; 9] = [
-            &["true", "T", "1"],
-            &["1.5", "15e-1", "+01.50"],
-            &["-1.5"],
-            &["150"],
-            &["2026-01-02", "2026-1-2", "2026-01-02 00:00:00.000"],
-            &[
-                "2026-01-02T03:00:00Z",
-                "2026-01-02 03:00:00+00",
-                "2026-01-01T22:30:00-04:30",
-                "2026-01-02 04:00+01",
-                "2026-01-02T04:00:00.0+0100",
-            ],
-            &["2026-01-02T00:03:00Z"],
-            &["03:00:00", "03:00"],
-            &["03:00:00.05"],
-        ];
-        for (index, spellings) in values.iter().enumerate() {
-            for (other_index, other) in values.iter().enumerate() {
-                for spelling in *spellings {
-                    let is_equal = normal_spelling(spelling) == normal_spelling(other[0]);
-                    assert_eq!(is_equal, index == other_index, "{spelling}, {other:?}");
-                }
-            }
-        }
-    }
 }

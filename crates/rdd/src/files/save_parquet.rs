@@ -1,44 +1,37 @@
 //! Saves datasets as Parquet, through Arrow.
 
-use std::path::Path;
-
-use arrow_array::ArrayRef;
-use arrow_schema::{DataType, FieldRef, Fields, Schema, SchemaRef};
+use arrow_schema::{DataType, FieldRef, Fields, Schema};
 use parquet::arrow::{ArrowSchemaConverter, parquet_to_arrow_schema};
 use parquet::errors::ParquetError;
 
-use crate::data::Data;
-use crate::files::file_system::Location;
+use crate::Row;
+use crate::files::file_system::{Location, invalid_data};
 use crate::files::kept_files::{check_columns, check_kept_files};
+use crate::files::layout::{Layout, names_match};
 use crate::files::listing::InputFile;
-use crate::files::parquet::builder::{Builder, OutputSchema, no_columns_error};
+use crate::files::parquet::builder::Builder;
 use crate::files::parquet::chunks::io_error;
 use crate::files::parquet::format::ParquetFormat;
 use crate::files::parquet::input::ParquetInput;
 use crate::files::parquet::output::ParquetOutput;
-use crate::files::parquet::trace::Shape;
-use crate::files::parquet::whole_columns::WholeColumns;
-use crate::files::row_type::names_match;
-use crate::files::save::{PARQUET_SUFFIX, PartRows, write_error};
+use crate::files::parquet::shape::Shape;
+use crate::files::save::{PARQUET_SUFFIX, write_error};
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
-use crate::row::is_derived_row;
-use crate::storage::batch::{BATCH_LENGTH, Batcher, Reader, for_each_owned};
-use crate::storage::size::deep_size;
-use crate::storage::task::Halt;
+use crate::row::total_size;
 
 /// The rows that are turned into columns at a time, unless they reach [`COLUMN_BATCH_BYTES`].
 const COLUMN_BATCH_ROWS: usize = 8 << 10;
 const COLUMN_BATCH_BYTES: usize = 2 << 20;
 
-impl<T: Data> Rdd<T> {
-    /// Like [`Self::save_as_parquet`], but derives the schema from `T`, with one column per field.
+impl<T: Row> Rdd<T> {
+    /// Like [`Self::save_as_text_file`], but writes Parquet files, with one column for each field.
     /// [`ParquetFormat`] lists the types of the columns.
     ///
     /// # Errors
     ///
     /// [`JobError`] if the job fails, the destination exists, `T` has no fixed columns, or a row
-    /// contains `Some(None)` or a value that its column cannot hold. A derived row with a `Decimal`
+    /// contains `Some(None)` or a value that its column cannot hold. A row with a `Decimal`
     /// needs [`ParquetFormat::decimals`].
     pub fn save_as_parquet_rows(&self, location: impl Into<Location>) -> Result<(), JobError> {
         self.save_as_parquet_rows_with(location, &ParquetFormat::default())
@@ -57,37 +50,24 @@ impl<T: Data> Rdd<T> {
         let location = location.into();
         let (types, decimals) = self.context.send((format.types.clone(), format.decimals));
         let format = ParquetFormat { types, decimals };
-        let (mut shape, sample) =
-            Shape::of::<T>().map_err(|cause| write_error(&location, &no_columns_error(&cause)))?;
-        // Only the data has a value of a field whose parser accepts no sample.
-        let sample = match sample {
-            None => self.first()?,
-            sample => sample,
-        };
-        if let Some(sample) = &sample {
-            shape.refine(sample);
-        }
-        let schema = OutputSchema::new(shape, format, is_derived_row::<T>())
-            .map_err(|error| write_error(&location, &error))?;
+        let shape =
+            Shape::of_rows(&Layout::of::<T>(), format).map_err(|it| write_error(&location, &it))?;
         check_kept_files(&self.context, &location, &|file| {
-            let Ok(old) = ParquetInput::for_arrow(file).and_then(|it| it.plain_schema()) else {
+            let Ok(old) = ParquetInput::open(file).and_then(|it| it.plain_schema()) else {
                 return Ok(());
             };
-            check_column_types(&location, file, &old, &schema.arrow())
+            check_column_types(&location, file, &old, &shape.arrow())
         })?;
         self.save_parts(&location, PARQUET_SUFFIX, move |rows, part, failed| {
+            let invalid = |error| failed(invalid_data(error));
             let failed = |error: ParquetError| failed(io_error(error));
-            let mut output = ParquetOutput::new(schema.arrow(), rows, part);
+            let mut output = ParquetOutput::new(shape.arrow(), rows, part);
             let mut write = |builder: &mut Builder<'_>| output.write(builder.take_columns()?);
-            let (mut builder, mut bytes) = (schema.builder(), 0);
-            let code = WholeColumns::<T>::of_type();
+            let mut builder = Builder::new(rows.layout, &shape);
+            let mut bytes = 0;
             rows.for_each_slice(|rows| {
-                let pushed = match &code {
-                    Some(code) => code.write(&mut builder, rows),
-                    None => rows.iter().try_for_each(|row| builder.push(row)),
-                };
-                pushed.map_err(|error| failed(ParquetError::External(error.into())))?;
-                bytes += rows.iter().map(deep_size).sum::<usize>();
+                T::write_column(rows.iter(), &mut builder).map_err(invalid)?;
+                bytes += total_size(rows);
                 if builder.len() >= COLUMN_BATCH_ROWS || bytes > COLUMN_BATCH_BYTES {
                     bytes = 0;
                     write(&mut builder).map_err(failed)?;
@@ -95,64 +75,6 @@ impl<T: Data> Rdd<T> {
                 Ok(())
             })?;
             write(&mut builder).map_err(failed)?;
-            Ok(output.finish().map_err(failed)?)
-        })
-    }
-
-    /// Saves the dataset in a new directory, with one Snappy-compressed file per partition
-    /// (`part-00000.parquet` and so on).
-    ///
-    /// `columns` converts a batch of elements to the columns of `schema`. The directory appears
-    /// atomically, as for [`Self::save_as_text_file`].
-    ///
-    /// # Errors
-    ///
-    /// [`JobError`] if the job fails, the directory exists, or the columns do not fit the schema.
-    #[track_caller]
-    pub fn save_as_parquet(
-        &self,
-        directory: impl AsRef<Path>,
-        schema: SchemaRef,
-        columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
-    ) -> Result<(), JobError> {
-        self.context.warn_unchecked(&columns);
-        self.save_parquet(&directory.into(), schema, columns)
-    }
-
-    /// Like [`Self::save_as_parquet`], but writes objects under the prefix `name`.
-    ///
-    /// # Errors
-    ///
-    /// If the job fails, the columns do not fit the schema, or there are objects below `name`
-    /// already.
-    #[cfg(feature = "object-store")]
-    #[track_caller]
-    pub fn save_as_parquet_objects(
-        &self,
-        objects: &crate::Objects,
-        name: &str,
-        schema: SchemaRef,
-        columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
-    ) -> Result<(), JobError> {
-        self.context.warn_unchecked(&columns);
-        self.save_parquet(&objects.location(name), schema, columns)
-    }
-
-    fn save_parquet(
-        &self,
-        location: &Location,
-        schema: SchemaRef,
-        columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
-    ) -> Result<(), JobError> {
-        self.save_parts(location, PARQUET_SUFFIX, move |rows, part, failed| {
-            let failed = |error: ParquetError| failed(io_error(error));
-            let mut output = ParquetOutput::new(schema.clone(), rows, part);
-            in_large_batches(rows, &mut |batch| {
-                for rows in batch.chunks(BATCH_LENGTH) {
-                    output.write(columns(rows)).map_err(failed)?;
-                }
-                Ok(())
-            })?;
             Ok(output.finish().map_err(failed)?)
         })
     }
@@ -214,12 +136,4 @@ fn logical_type(data_type: &DataType) -> String {
         | DataType::Decimal256(precision, scale) => format!("Decimal({precision}, {scale})"),
         other => other.to_string(),
     }
-}
-
-/// Reads a partition in full-size batches, because each conversion to Arrow has a fixed cost.
-fn in_large_batches<T: Data>(rows: &PartRows<'_, T>, reader: Reader<'_, T>) -> Result<(), Halt> {
-    let mut sink = |batch: Vec<T>| reader(&batch);
-    let mut out = Batcher::large(&mut sink);
-    rows.for_each_batch(&mut |batch| for_each_owned(batch, |value| out.push(value)))?;
-    out.flush()
 }

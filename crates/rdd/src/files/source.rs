@@ -1,16 +1,17 @@
 //! Text files as datasets.
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Read};
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Arc;
 
-use crate::data::Data;
+use crate::Row;
 use crate::files::bad_rows::Place;
-use crate::files::file_system::Location;
-use crate::files::listing::{DeferredListing, Listing};
-use crate::files::rows::{ReadOptions, RowSink};
+use crate::files::file_system::{Location, invalid_data};
+use crate::files::layout::invalid_input;
+use crate::files::listing::{DeferredListing, InputFile, Listing};
+use crate::files::read_options::ReadOptions;
+use crate::files::rows::{Input, RowSink};
 use crate::files::text_input::{NOT_UTF8_ERROR, TextInput};
 use crate::plan::context::Context;
 use crate::plan::rdd::Rdd;
@@ -42,7 +43,7 @@ impl Context {
     /// # Panics
     ///
     /// If `partitions` is 0.
-    pub fn text_file(&self, path: impl AsRef<Path>, partitions: usize) -> Rdd<String> {
+    pub fn text_file(&self, path: impl Into<Location>, partitions: usize) -> Rdd<String> {
         self.lines(path.into(), partitions)
     }
 
@@ -53,17 +54,13 @@ impl Context {
     ///
     /// If `partitions` is 0.
     #[track_caller]
-    pub fn text_lines<T: Data>(
+    pub fn text_lines<T: Row>(
         &self,
-        path: impl AsRef<Path>,
+        path: impl Into<Location>,
         partitions: usize,
         f: impl Fn(&str) -> T + Send + Sync + 'static,
     ) -> Rdd<T> {
-        let checked = self.check(f, |f, line: String| [f(&line)]);
-        let f = move |line: &str| {
-            checked.observe(&line, || line.to_owned());
-            (checked.f)(line)
-        };
+        self.admit(&f);
         let listing = self.list_text(path.into(), partitions);
         self.rdd(
             "textFile",
@@ -80,26 +77,84 @@ impl Context {
     /// # Errors
     ///
     /// If `location` cannot be listed, as for [`Self::text_file`], or has no files.
-    pub fn parse_lines<T: Data, E: Display + 'static>(
+    #[track_caller]
+    pub fn parse_lines<T: Row, E: Display>(
         &self,
         location: impl Into<Location>,
         options: &ReadOptions,
-        parse: fn(&str) -> Result<Option<T>, E>,
+        parse: impl Fn(&str) -> Result<Option<T>, E> + Send + Sync + 'static,
     ) -> io::Result<Rdd<T>> {
-        self.read_rows(
-            "parseLines",
-            &location.into(),
-            options,
-            &|_| Some(Vec::new()),
-            &|_| options.check_no_columns(),
-            move |split, rows| {
-                let text = TextInput::open(split.file).map_err(|error| split.file.error(error))?;
-                parse_split(&text, &split.range, rows, parse)
-            },
-        )
+        self.admit(&parse);
+        let input = self.find_plain_input(&location.into(), options)?;
+        Ok(input.read("parseLines", move |split, rows| {
+            let text = TextInput::open(split.file).map_err(|error| split.file.error(error))?;
+            parse_split(&text, &split.range, rows, &parse)
+        }))
     }
 
-    pub(crate) fn lines(&self, location: Location, partitions: usize) -> Rdd<String> {
+    /// Reads each file as one element, which is its path and its text. As in [`Self::text_file`], a
+    /// file may be compressed or in UTF-16. Each must fit in memory.
+    ///
+    /// # Errors
+    ///
+    /// If `location` cannot be listed, or has no files.
+    pub fn whole_text_files(
+        &self,
+        location: impl Into<Location>,
+    ) -> io::Result<Rdd<(String, String)>> {
+        self.whole_files("wholeTextFiles", &location.into(), |file| {
+            let text = TextInput::open(file)?;
+            let mut bytes = Vec::new();
+            text.read_from(text.start())?.read_to_end(&mut bytes)?;
+            String::from_utf8(bytes).map_err(|_| invalid_data(NOT_UTF8_ERROR))
+        })
+    }
+
+    /// Reads each file as one element, which is its path and its bytes. Each must fit in memory.
+    ///
+    /// # Errors
+    ///
+    /// If `location` cannot be listed, or has no files.
+    pub fn binary_files(
+        &self,
+        location: impl Into<Location>,
+    ) -> io::Result<Rdd<(String, Vec<u8>)>> {
+        self.whole_files("binaryFiles", &location.into(), |file| {
+            let mut bytes = Vec::new();
+            file.open(0)?.read_to_end(&mut bytes).map(|_| bytes)
+        })
+    }
+
+    fn whole_files<T: Row>(
+        &self,
+        operator: &'static str,
+        location: &Location,
+        read: fn(&InputFile) -> io::Result<T>,
+    ) -> io::Result<Rdd<(String, T)>> {
+        let input = self.find_plain_input(location, &ReadOptions::default())?;
+        Ok(input.read(operator, move |split, rows| {
+            if split.range.start > 0 {
+                return Ok(());
+            }
+            let content = read(split.file).map_err(|error| split.file.error(error))?;
+            let bytes = content.heap_bytes();
+            rows.push((split.file.path.display().to_string(), content), bytes)
+        }))
+    }
+
+    /// Lists files that have no columns, apart from their directories.
+    fn find_plain_input(&self, location: &Location, options: &ReadOptions) -> io::Result<Input> {
+        if options.settings.names_columns() {
+            return Err(invalid_input(
+                "these lines have no columns: use only the options partitions, filter and skip_bad_rows",
+            ));
+        }
+        let mut input = self.find_input::<()>(location, options)?;
+        input.select_directories(&|_| Some(Vec::new()))?;
+        Ok(input)
+    }
+
+    fn lines(&self, location: Location, partitions: usize) -> Rdd<String> {
         let listing = Arc::new(self.list_text(location, partitions));
         let shared = listing.clone();
         let mut lines = self.rdd(
@@ -124,11 +179,11 @@ impl Context {
     }
 }
 
-pub(crate) fn parse_split<T, E: Display>(
+pub(crate) fn parse_split<T: Row, E: Display>(
     text: &TextInput<'_>,
     range: &Range<u64>,
     rows: &mut RowSink<'_, T>,
-    parse: impl Fn(&str) -> Result<Option<T>, E>,
+    mut parse: impl FnMut(&str) -> Result<Option<T>, E>,
 ) -> Result<(), Halt> {
     text.for_each_line(range, &mut |line, offset| {
         let Some(line) = line else {
@@ -143,7 +198,7 @@ pub(crate) fn parse_split<T, E: Display>(
 }
 
 /// Reads split `p` of `splits`.
-fn read_split<T: Data>(
+fn read_split<T: Row>(
     listing: &DeferredListing,
     (p, splits): (usize, usize),
     task: &TaskContext<'_>,

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::fmt::Display;
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 use std::ops::Range;
 
 use checked_unpack::Compression;
@@ -227,6 +227,30 @@ fn read_head(text: ByteStream) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
+struct MapErrors<R>(R, fn(io::Error) -> io::Error);
+
+impl<R: Read> Read for MapErrors<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer).map_err(self.1)
+    }
+}
+
+/// Zstandard's decoder reports damage as an error without a kind. No other attempt would succeed.
+fn as_damage(error: io::Error) -> io::Error {
+    match error.kind() {
+        ErrorKind::Other => invalid_data(error),
+        _ => error,
+    }
+}
+
+/// Keeps an error of the storage from being taken for damage.
+fn as_transfer_error(error: io::Error) -> io::Error {
+    match error.kind() {
+        ErrorKind::Other => io::Error::new(ErrorKind::ConnectionAborted, error),
+        _ => error,
+    }
+}
+
 /// Returns the text from `offset`. UTF-8 is not validated here, so that one bad row can be skipped.
 fn decoded(file: &InputFile, encoding: &'static Encoding, offset: u64) -> io::Result<ByteStream> {
     // As in Spark, the name of a file says whether it is compressed, and not its content.
@@ -237,7 +261,8 @@ fn decoded(file: &InputFile, encoding: &'static Encoding, offset: u64) -> io::Re
     let buffered = |stream| BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let mut stream = file.open(0)?;
     if let Some(compression) = compression {
-        stream = Box::new(compression.reader(buffered(stream))?);
+        let packed: ByteStream = Box::new(MapErrors(stream, as_transfer_error));
+        stream = Box::new(MapErrors(compression.reader(buffered(packed))?, as_damage));
     }
     if encoding != UTF_8 {
         let decoder = encoding.new_decoder_without_bom_handling();

@@ -3,16 +3,20 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use crate::data::{Data, Key};
+use rdd_types::TextArena;
+
+use crate::Row;
+use crate::data::Key;
 use crate::operators::pair::into_values;
 use crate::plan::job::{Job, JobError};
 use crate::plan::rdd::Rdd;
+use crate::row::compact_all;
 use crate::storage::block::Block;
 use crate::storage::output::Output;
-use crate::storage::task::Halt;
+use crate::storage::task::{Halt, TaskContext};
 
 /// Creates the job that [`Rdd::collect`] runs. Use this to rebuild that job in a worker process.
-pub fn collect_job<T: Data>(rdd: &Rdd<T>) -> Job {
+pub fn collect_job<T: Row>(rdd: &Rdd<T>) -> Job {
     let last = rdd.clone();
     Job::new(
         rdd,
@@ -20,23 +24,17 @@ pub fn collect_job<T: Data>(rdd: &Rdd<T>) -> Job {
     )
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Creates a job that applies `f` to each partition and returns the results.
     #[track_caller]
-    pub fn job<U: Data>(&self, f: impl Fn(Vec<T>) -> U + Send + Sync + 'static) -> Job {
-        // With `Processes`, the worker builds the job separately and may pass a different closure.
-        // Compare the closure's results between processes even if it captures nothing. Boxing it
-        // below makes it count as a capturing closure.
-        let is_separate = self.context.runner().uses_worker_processes();
-        let _exemption =
-            (size_of_val(&f) == 0).then(|| self.context.closure_checks().exempt(!is_separate));
-        let f = Box::new(f);
-        let f = self.context.checked_map(f);
+    pub fn job<U: Row>(&self, f: impl Fn(Vec<T>) -> U + Send + Sync + 'static) -> Job {
+        self.admit(&f);
+        let action = std::any::Any::type_id(&f);
         let rdd = self.clone();
-        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
+        let result = move |p: usize, task: &TaskContext<'_>| {
             Ok(Output::of(vec![f(rdd.collect_partition(p, task)?)]))
         };
-        Job::new(self, Box::new(result)).with_result_type::<U>()
+        Job::new(self, Box::new(result)).with_action(action)
     }
 
     /// Runs `f` on each partition and returns the results.
@@ -45,7 +43,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn run<U: Data>(
+    pub fn run<U: Row>(
         &self,
         f: impl Fn(Vec<T>) -> U + Send + Sync + 'static,
     ) -> Result<Vec<U>, JobError> {
@@ -68,6 +66,7 @@ impl<T: Data> Rdd<T> {
     /// [`JobError`] if the job fails.
     pub fn count(&self) -> Result<u64, JobError> {
         Ok(self
+            .unpartitioned()
             .collect_folded(0u64, |count, batch| *count += batch.len() as u64)?
             .into_iter()
             .sum())
@@ -93,7 +92,8 @@ impl<T: Data> Rdd<T> {
         &self,
         f: impl Fn(T, T) -> T + Send + Sync + Clone + 'static,
     ) -> Result<Option<T>, JobError> {
-        let g = self.context.checked_reduce(f.clone());
+        self.admit(&f);
+        let g = f.clone();
         let step = move |all: &mut Option<T>, batch: Vec<T>| {
             *all = batch.into_iter().fold(all.take(), |all, v| {
                 Some(match all {
@@ -116,14 +116,14 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn aggregate<C: Data>(
+    pub fn aggregate<C: Row>(
         &self,
         zero: C,
         add: impl Fn(&mut C, T) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C),
     ) -> Result<C, JobError> {
         let zero = self.context.send(zero);
-        let add = self.context.checked_update(add);
+        self.admit(&add);
         let step =
             move |all: &mut C, batch: Vec<T>| batch.into_iter().for_each(|value| add(all, value));
         let mut parts = self.collect_folded(zero.clone(), step)?.into_iter();
@@ -185,10 +185,13 @@ impl<T: Data> Rdd<T> {
         version: &Arc<OnceLock<u64>>,
     ) -> Result<Vec<T>, JobError> {
         let rdd = self.clone();
-        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
+        let result = move |p: usize, task: &TaskContext<'_>| {
             let mut first = Vec::new();
-            let outcome = rdd.partition(p, task, &mut |batch| {
-                first.extend(batch.into_iter().take(count - first.len()));
+            let mut arena = TextArena::new();
+            let outcome = rdd.partition(p, task, &mut |mut batch| {
+                batch.truncate(count - first.len());
+                compact_all(&mut batch, &mut arena);
+                first.extend(batch);
                 if first.len() == count {
                     Err(Halt::LimitReached)
                 } else {
@@ -220,48 +223,61 @@ impl<T: Data> Rdd<T> {
     /// [`JobError`] if the job fails.
     #[track_caller]
     pub fn foreach(&self, f: impl Fn(T) + Send + Sync + 'static) -> Result<(), JobError> {
-        self.context.warn_unchecked(&f);
+        self.admit(&f);
         self.collect_folded((), move |(), batch| batch.into_iter().for_each(&f))
             .map(|_| ())
     }
 
     /// Folds the batches of each partition into one element.
-    pub(crate) fn fold_partitions<C: Data>(
+    pub(crate) fn fold_partitions<C: Row>(
         &self,
         zero: C,
         step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
     ) -> Rdd<C> {
         let parent = self.clone();
         self.narrow("mapPartitions", None, move |p, task, sink| {
-            let mut all = zero.clone();
-            parent.partition(p, task, &mut |batch| {
-                step(&mut all, batch);
-                Ok(())
-            })?;
-            sink(vec![all])
+            sink(vec![parent.fold_partition(p, task, zero.clone(), &step)?])
         })
     }
 
-    pub(crate) fn collect_folded<C: Data>(
+    fn fold_partition<C: Row>(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        mut all: C,
+        step: &impl Fn(&mut C, Vec<T>),
+    ) -> Result<C, Halt> {
+        let mut arena = TextArena::new();
+        self.partition(partition, task, &mut |mut batch| {
+            if C::SHARES_TEXT {
+                compact_all(&mut batch, &mut arena);
+            }
+            step(&mut all, batch);
+            Ok(())
+        })?;
+        all.compact(&mut TextArena::new());
+        Ok(all)
+    }
+
+    pub(crate) fn collect_folded<C: Row>(
         &self,
         zero: C,
         step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
     ) -> Result<Vec<C>, JobError> {
-        let checks = self.context.closure_checks();
-        checks.record_code(std::any::type_name_of_val(&step));
+        self.context.record_code(&step);
         let rdd = self.clone();
-        let result = move |p: usize, task: &crate::storage::task::TaskContext<'_>| {
-            let mut all = zero.clone();
-            rdd.partition(p, task, &mut |batch| {
-                step(&mut all, batch);
-                Ok(())
-            })?;
-            Ok(Output::of(vec![all]))
+        let result = move |p: usize, task: &TaskContext<'_>| {
+            Ok(Output::of(vec![rdd.fold_partition(
+                p,
+                task,
+                zero.clone(),
+                &step,
+            )?]))
         };
         self.results(&Job::new(self, Box::new(result)))
     }
 
-    pub(crate) fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
+    pub(crate) fn results<U: Row>(&self, job: &Job) -> Result<Vec<U>, JobError> {
         let outputs = job.submit()?;
         let mut all = Vec::new();
         for output in outputs {
@@ -285,7 +301,7 @@ impl<T: Key> Rdd<T> {
     }
 }
 
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Returns all pairs as a map. If a key has several values, one of them is kept.
     ///
     /// # Errors
@@ -309,7 +325,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
-    #[expect(clippy::needless_pass_by_value, reason = "the released signature")]
+    #[expect(clippy::needless_pass_by_value, reason = "as in Spark")]
     pub fn lookup(&self, key: K) -> Result<Vec<V>, JobError> {
         self.with(&key)
             .filter(|key, (other, _)| other == key)
@@ -336,7 +352,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     clippy::needless_pass_by_value,
     reason = "dropping the block here leaves its values to one owner"
 )]
-fn values<T: Data>(block: Block) -> Result<Arc<Vec<T>>, JobError> {
+fn values<T: Row>(block: Block) -> Result<Arc<Vec<T>>, JobError> {
     block.values().map_err(|error| JobError::Executor {
         message: error.to_string(),
     })

@@ -1,14 +1,15 @@
 //! Joins that give one side to every task, so that the other side needs no shuffle.
 
-use crate::data::{Data, Key};
+use crate::Row;
+use crate::data::Key;
 use crate::operators::hash_join::{OuterSides, probe_table};
 use crate::operators::join_table::{END_OF_CHAIN, JoinIndex, JoinTable};
 use crate::plan::lineage::Dependency;
 use crate::plan::rdd::Rdd;
-use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink, filter_batch};
+use crate::storage::batch::{Sink, Target};
 use crate::storage::task::{Halt, TaskContext};
 
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Like [`Self::join`], but `self` is not shuffled, and keeps its order and partitioner.
     ///
     /// Each process builds a hash table of all of `small`, and keeps it until the job ends. It does
@@ -21,17 +22,16 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// assert_eq!(orders.broadcast_join(&grades).values().collect()?, [(250, 'A'), (40, 'A')]);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn broadcast_join<W: Data>(&self, small: &Rdd<(K, W)>) -> Rdd<(K, (V, W))> {
+    pub fn broadcast_join<W: Row>(&self, small: &Rdd<(K, W)>) -> Rdd<(K, (V, W))> {
         let left = self.clone();
         self.with_table("broadcastJoin", small, move |table, p, task, sink| {
-            let mut out = Batcher::new(BATCH_LENGTH, sink);
             probe_table(
                 &|sink| left.partition_cow(p, task, sink),
                 table,
                 OuterSides::NONE,
-                |key, v, w| v.zip(w).map_or(Ok(()), |values| out.push((key, values))),
-            )?;
-            out.flush()
+                &Option::zip,
+                Target::Batches(sink),
+            )
         })
     }
 
@@ -50,21 +50,24 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     fn filter_by_keys(&self, operator: &'static str, keys: &Rdd<K>, keeps_matches: bool) -> Self {
         let left = self.clone();
         self.with_table(operator, &keys.unit_pairs(), move |table, p, task, sink| {
-            left.partition(p, task, &mut |mut batch| {
-                filter_batch(&mut batch, |(key, _)| {
-                    (table.head(key) != END_OF_CHAIN) == keeps_matches
-                });
-                if batch.is_empty() {
-                    Ok(())
-                } else {
-                    sink(batch)
-                }
-            })
+            let table = table.without_repeats();
+            let sides = if keeps_matches {
+                OuterSides::NONE
+            } else {
+                OuterSides::LEFT
+            };
+            probe_table(
+                &|sink| left.partition_cow(p, task, sink),
+                table,
+                sides,
+                &|value, found| value.filter(|_| found.is_some() == keeps_matches),
+                Target::Batches(sink),
+            )
         })
     }
 
     /// Creates a dataset with the partitioner of `self`, whose tasks receive a table of `small`.
-    fn with_table<W: Data, T: Data>(
+    fn with_table<W: Row, T: Row>(
         &self,
         operator: &'static str,
         small: &Rdd<(K, W)>,

@@ -2,62 +2,59 @@
 
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use crate::data::Key;
+use crate::operators::partition_rows::Rows;
 use crate::plan::accumulator::Accumulator;
 use crate::plan::broadcast::Broadcast;
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::plan::partitioner::{Order, SharedPartitioner};
 use crate::plan::rdd::Rdd;
+use crate::{Row, SortKey};
 
 /// Values that can be passed to [`Rdd::with`].
 ///
-/// This is implemented for references to serializable data, to a [`Broadcast`] and to an
+/// This is implemented for references to a [`Row`], to a [`Broadcast`] and to an
 /// [`Accumulator`], and for tuples of up to six such references.
 #[diagnostic::on_unimplemented(
-    note = "pass `&value` or `(&a, &b)`, where each is a `Broadcast`, an `Accumulator`, or owned \
-            data with `Clone`, `Serialize` and `Deserialize`"
+    note = "pass `&value` or `(&a, &b)`, where each is a `Broadcast`, an `Accumulator`, or a `Row`"
 )]
 pub trait Capture {
     /// The type that the operator's closure receives by reference.
     type Value: Send + Sync + 'static;
 
-    /// Returns the driver's value. Clears `is_exact` if the value iterates in a different order
-    /// here than in the driver.
+    /// Returns the driver's value.
     #[doc(hidden)]
     #[track_caller]
-    fn send(self, context: &Context, is_exact: &mut bool) -> Self::Value;
+    fn send(self, context: &Context) -> Self::Value;
 }
 
-impl<T: Data> Capture for &T {
+impl<T: Row> Capture for &T {
     type Value = T;
 
-    fn send(self, context: &Context, is_exact: &mut bool) -> T {
-        let (value, is_equal) = context.send_capture(self.clone());
-        *is_exact &= is_equal;
-        value
+    fn send(self, context: &Context) -> T {
+        context.send(self.clone())
     }
 }
 
-impl<T: Data> Capture for &Broadcast<T> {
+impl<T: Row> Capture for &Broadcast<T> {
     type Value = Broadcast<T>;
 
-    fn send(self, context: &Context, is_exact: &mut bool) -> Broadcast<T> {
+    fn send(self, context: &Context) -> Broadcast<T> {
         let broadcast = if self.sender == context.id() {
             self.clone()
         } else {
             context.broadcast_value(T::clone(self))
         };
         context.assert_same_number::<Broadcast<T>>(broadcast.number);
-        *is_exact &= broadcast.is_exact;
         broadcast
     }
 }
 
-impl<T: Data> Capture for &Accumulator<T> {
+impl<T: Row> Capture for &Accumulator<T> {
     type Value = Accumulator<T>;
 
-    fn send(self, context: &Context, _: &mut bool) -> Accumulator<T> {
+    fn send(self, context: &Context) -> Accumulator<T> {
         context.assert_same_number::<Accumulator<T>>(self.number());
         self.clone()
     }
@@ -68,8 +65,8 @@ macro_rules! capture_tuple {
         impl<$($name: Capture),+> Capture for ($($name,)+) {
             type Value = ($($name::Value,)+);
 
-            fn send(self, context: &Context, is_exact: &mut bool) -> Self::Value {
-                ($(self.$index.send(context, is_exact),)+)
+            fn send(self, context: &Context) -> Self::Value {
+                ($(self.$index.send(context),)+)
             }
         }
     };
@@ -89,7 +86,6 @@ capture_tuple!(A 0, B 1, C 2, D 3, E 4, F 5);
 pub struct With<T, C> {
     rdd: Rdd<T>,
     values: Arc<C>,
-    is_exact: bool,
 }
 
 impl<T, C> std::fmt::Debug for With<T, C> {
@@ -100,7 +96,7 @@ impl<T, C> std::fmt::Debug for With<T, C> {
     }
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Sends values to the workers, and passes them to the closure of the next operator.
     ///
     /// ```
@@ -117,9 +113,9 @@ impl<T: Data> Rdd<T> {
     /// ```
     ///
     /// The closure cannot capture anything else, because a worker would compute its own, possibly
-    /// different, value. The compiler enforces this:
+    /// different, value. Such a program does not build:
     ///
-    /// ```compile_fail,E0308
+    /// ```compile_fail,E0080
     /// # let numbers = rdd::Context::local(2).unwrap().parallelize(1..=5u32, 2);
     /// let (limit, salt) = (3, std::process::id());
     /// numbers.with(&limit).map(move |limit, n| (n ^ salt) % limit);
@@ -128,97 +124,101 @@ impl<T: Data> Rdd<T> {
     /// Each call to `with` clones and sends plain data again. A [`Broadcast`] is sent only once.
     #[track_caller]
     pub fn with<C: Capture>(&self, values: C) -> With<T, C::Value> {
-        let mut is_exact = true;
-        let values = Arc::new(values.send(&self.context, &mut is_exact));
+        let values = Arc::new(values.send(&self.context));
         With {
-            rdd: self.clone(),
+            rdd: self.trusting(),
             values,
-            is_exact,
         }
     }
 }
 
-impl<T: Data, C: Send + Sync + 'static> With<T, C> {
-    /// Returns the values and a guard. If the values match the driver's exactly, the guard exempts
-    /// the operator's closures from the divergence check (see `closure_check`).
-    fn capture(&self) -> (Arc<C>, impl Sized) {
-        let exemption = self.rdd.context.closure_checks().exempt(self.is_exact);
-        (self.values.clone(), exemption)
+impl<T: Row, C: Send + Sync + 'static> With<T, C> {
+    /// Returns the values for a closure that captures nothing itself.
+    fn values_for<F>(&self, _: &F) -> Arc<C> {
+        const {
+            assert!(
+                size_of::<F>() == 0,
+                "a closure after `with` captures a value or is a function pointer: pass the value \
+                 to `with` too, as in `with((&a, &b))`"
+            );
+        }
+        self.values.clone()
     }
 
-    /// Derives a value that cannot be serialized, such as a compiled regular expression.
+    /// Derives a value that is no row, such as a compiled regular expression.
     ///
-    /// `f` runs once in each process, so its results could differ. The next operator is therefore
-    /// checked for divergence between driver and workers, like an ordinary capturing closure.
-    pub fn prepare<D>(&self, f: fn(&C) -> D) -> With<T, D> {
+    /// `f` runs once in each process, and must give the same result in all of them.
+    pub fn prepare<D>(&self, f: impl Fn(&C) -> D) -> With<T, D> {
         With {
             rdd: self.rdd.clone(),
-            values: Arc::new(f(&self.values)),
-            is_exact: false,
+            values: Arc::new(f(&self.values_for(&f))),
         }
     }
 
     /// Like [`Rdd::map`].
     #[track_caller]
-    pub fn map<U: Data>(&self, f: fn(&C, T) -> U) -> Rdd<U> {
-        let (values, _exemption) = self.capture();
+    pub fn map<U: Row>(&self, f: impl Fn(&C, T) -> U + Copy + Send + Sync + 'static) -> Rdd<U> {
+        let values = self.values_for(&f);
         self.rdd.map(move |element| f(&values, element))
     }
 
     /// Like [`Rdd::flat_map`].
     #[track_caller]
-    pub fn flat_map<U: Data, I: IntoIterator<Item = U> + 'static>(
+    pub fn flat_map<U: Row, I: IntoIterator<Item = U>>(
         &self,
-        f: fn(&C, T) -> I,
+        f: impl Fn(&C, T) -> I + Copy + Send + Sync + 'static,
     ) -> Rdd<U> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd.flat_map(move |element| f(&values, element))
     }
 
     /// Like [`Rdd::filter`].
     #[track_caller]
-    pub fn filter(&self, f: fn(&C, &T) -> bool) -> Rdd<T> {
-        let (values, _exemption) = self.capture();
+    pub fn filter(&self, f: impl Fn(&C, &T) -> bool + Copy + Send + Sync + 'static) -> Rdd<T> {
+        let values = self.values_for(&f);
         self.rdd.filter(move |element| f(&values, element))
     }
 
     /// Like [`Rdd::map_partitions`].
     #[track_caller]
-    pub fn map_partitions<U: Data, I: IntoIterator<Item = U> + 'static>(
+    pub fn map_partitions<U: Row, I: IntoIterator<Item = U>>(
         &self,
-        f: fn(&C, Vec<T>) -> I,
+        f: impl Fn(&C, Rows<T>) -> I + Copy + Send + Sync + 'static,
     ) -> Rdd<U> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd
             .map_partitions(move |elements| f(&values, elements))
     }
 
     /// Like [`Rdd::map_partitions_with_index`].
     #[track_caller]
-    pub fn map_partitions_with_index<U: Data, I: IntoIterator<Item = U> + 'static>(
+    pub fn map_partitions_with_index<U: Row, I: IntoIterator<Item = U>>(
         &self,
-        f: fn(&C, usize, Vec<T>) -> I,
+        f: impl Fn(&C, usize, Rows<T>) -> I + Copy + Send + Sync + 'static,
     ) -> Rdd<U> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd
             .map_partitions_with_index(move |index, elements| f(&values, index, elements))
     }
 
     /// Like [`Rdd::zip_partitions`].
     #[track_caller]
-    pub fn zip_partitions<U: Data, V: Data>(
+    pub fn zip_partitions<U: Row, V: Row>(
         &self,
         other: &Rdd<U>,
-        f: fn(&C, Vec<T>, Vec<U>) -> Vec<V>,
+        f: impl Fn(&C, Vec<T>, Vec<U>) -> Vec<V> + Copy + Send + Sync + 'static,
     ) -> Rdd<V> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd.zip_partitions(other, move |a, b| f(&values, a, b))
     }
 
     /// Like [`Rdd::key_by`].
     #[track_caller]
-    pub fn key_by<K: Data>(&self, f: fn(&C, &T) -> K) -> Rdd<(K, T)> {
-        let (values, _exemption) = self.capture();
+    pub fn key_by<K: Row>(
+        &self,
+        f: impl Fn(&C, &T) -> K + Copy + Send + Sync + 'static,
+    ) -> Rdd<(K, T)> {
+        let values = self.values_for(&f);
         self.rdd.key_by(move |element| f(&values, element))
     }
 
@@ -227,9 +227,9 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     pub fn group_by<K: Key>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
-        f: fn(&C, &T) -> K,
+        f: impl Fn(&C, &T) -> K + Copy + Send + Sync + 'static,
     ) -> Rdd<(K, Vec<T>)> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd
             .group_by(partitioner, move |element| f(&values, element))
     }
@@ -240,15 +240,28 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn sorted_by<K: Key + Ord>(
+    pub fn sorted_by<K: SortKey>(
         &self,
         partitions: usize,
         order: Order,
-        f: fn(&C, &T) -> K,
+        f: impl Fn(&C, &T) -> K + Copy + Send + Sync + 'static,
     ) -> Result<Rdd<T>, JobError> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd
             .sorted_by(partitions, order, move |element| f(&values, element))
+    }
+
+    /// Like [`Rdd::sorted_limit`].
+    #[track_caller]
+    pub fn sorted_limit<K: SortKey>(
+        &self,
+        count: usize,
+        order: Order,
+        f: impl Fn(&C, &T) -> K + Copy + Send + Sync + 'static,
+    ) -> Rdd<T> {
+        let values = self.values_for(&f);
+        self.rdd
+            .sorted_limit(count, order, move |element| f(&values, element))
     }
 
     /// Like [`Rdd::reduce`].
@@ -257,8 +270,11 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn reduce(&self, f: fn(&C, T, T) -> T) -> Result<Option<T>, JobError> {
-        let (values, _exemption) = self.capture();
+    pub fn reduce(
+        &self,
+        f: impl Fn(&C, T, T) -> T + Copy + Send + Sync + 'static,
+    ) -> Result<Option<T>, JobError> {
+        let values = self.values_for(&f);
         self.rdd.reduce(move |a, b| f(&values, a, b))
     }
 
@@ -268,13 +284,13 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn aggregate<S: Data>(
+    pub fn aggregate<S: Row>(
         &self,
         zero: S,
-        add: fn(&C, &mut S, T),
-        merge: fn(&C, &mut S, S),
+        add: impl Fn(&C, &mut S, T) + Copy + Send + Sync + 'static,
+        merge: impl Fn(&C, &mut S, S) + Copy + Send + Sync + 'static,
     ) -> Result<S, JobError> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&(add, merge));
         let for_add = values.clone();
         self.rdd.aggregate(
             zero,
@@ -289,8 +305,11 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn foreach(&self, f: fn(&C, T)) -> Result<(), JobError> {
-        let (values, _exemption) = self.capture();
+    pub fn foreach(
+        &self,
+        f: impl Fn(&C, T) + Copy + Send + Sync + 'static,
+    ) -> Result<(), JobError> {
+        let values = self.values_for(&f);
         self.rdd.foreach(move |element| f(&values, element))
     }
 
@@ -300,55 +319,61 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn foreach_partition(&self, f: fn(&C, Vec<T>)) -> Result<(), JobError> {
-        let (values, _exemption) = self.capture();
+    pub fn foreach_partition(
+        &self,
+        f: impl Fn(&C, Rows<T>) + Copy + Send + Sync + 'static,
+    ) -> Result<(), JobError> {
+        let values = self.values_for(&f);
         self.rdd
             .foreach_partition(move |elements| f(&values, elements))
     }
 }
 
-impl<K: Data, V: Data, C: Send + Sync + 'static> With<(K, V), C> {
+impl<K: Row, V: Row, C: Send + Sync + 'static> With<(K, V), C> {
     /// Like [`Rdd::map_values`].
     #[track_caller]
-    pub fn map_values<U: Data>(&self, f: fn(&C, V) -> U) -> Rdd<(K, U)> {
-        let (values, _exemption) = self.capture();
+    pub fn map_values<U: Row>(
+        &self,
+        f: impl Fn(&C, V) -> U + Copy + Send + Sync + 'static,
+    ) -> Rdd<(K, U)> {
+        let values = self.values_for(&f);
         self.rdd.map_values(move |value| f(&values, value))
     }
 
     /// Like [`Rdd::flat_map_values`].
     #[track_caller]
-    pub fn flat_map_values<U: Data, I: IntoIterator<Item = U> + 'static>(
+    pub fn flat_map_values<U: Row, I: IntoIterator<Item = U>>(
         &self,
-        f: fn(&C, V) -> I,
+        f: impl Fn(&C, V) -> I + Copy + Send + Sync + 'static,
     ) -> Rdd<(K, U)> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd.flat_map_values(move |value| f(&values, value))
     }
 }
 
-impl<K: Key, V: Data, C: Send + Sync + 'static> With<(K, V), C> {
+impl<K: Key, V: Row, C: Send + Sync + 'static> With<(K, V), C> {
     /// Like [`Rdd::reduce_by_key`].
     #[track_caller]
     pub fn reduce_by_key(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
-        f: fn(&C, V, V) -> V,
+        f: impl Fn(&C, V, V) -> V + Copy + Send + Sync + 'static,
     ) -> Rdd<(K, V)> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&f);
         self.rdd
             .reduce_by_key(partitioner, move |a, b| f(&values, a, b))
     }
 
     /// Like [`Rdd::aggregate_by_key`].
     #[track_caller]
-    pub fn aggregate_by_key<S: Data>(
+    pub fn aggregate_by_key<S: Row>(
         &self,
         zero: S,
         partitioner: impl Into<SharedPartitioner<K>>,
-        add: fn(&C, &mut S, V),
-        merge: fn(&C, &mut S, S),
+        add: impl Fn(&C, &mut S, V) + Copy + Send + Sync + 'static,
+        merge: impl Fn(&C, &mut S, S) + Copy + Send + Sync + 'static,
     ) -> Rdd<(K, S)> {
-        let (values, _exemption) = self.capture();
+        let values = self.values_for(&(add, merge));
         let for_add = values.clone();
         self.rdd.aggregate_by_key(
             zero,

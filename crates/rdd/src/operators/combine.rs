@@ -2,15 +2,16 @@
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash};
-use std::mem::needs_drop;
 
 use hashbrown::HashTable;
+use rdd_types::TextArena;
 use rustc_hash::FxBuildHasher;
 
-use crate::data::{Data, Key, key_hash};
+use crate::Row;
+use crate::data::{Key, key_hash};
+use crate::row::{deep_size, has_heap, prefetch};
 use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink};
 use crate::storage::run_file::Runs;
-use crate::storage::size::{deep_size, prefetch};
 use crate::storage::task::{Halt, TaskContext, TaskError};
 
 /// The approximate number of short string keys that fit the L2 cache.
@@ -19,6 +20,8 @@ pub(super) const KEYS_IN_L2_CACHE: usize = 6 << 10;
 /// Combines values by key.
 pub(crate) struct Combiner<'a, K, C> {
     table: HashTable<(K, C)>,
+    /// The texts of the table.
+    arena: TextArena,
     /// The estimated size of the table in memory. Between exact measurements, each state is assumed
     /// to grow by the size of the values added to it.
     bytes: usize,
@@ -35,7 +38,7 @@ pub(crate) struct Combiner<'a, K, C> {
     merge: &'a dyn Fn(&mut C, C),
 }
 
-impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
+impl<'a, K: Key, C: Row> Combiner<'a, K, C> {
     /// Creates a combiner with capacity for `expected` keys, and the task's memory budget.
     pub(crate) fn new(
         task: &TaskContext<'_>,
@@ -50,6 +53,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         let entry = size_of::<(K, C)>().max(1);
         Self {
             table: HashTable::with_capacity(expected.min(limit / entry / 4)),
+            arena: TextArena::new(),
             bytes: 0,
             limit,
             overhead: if runs.is_some() { entry + 16 } else { 0 },
@@ -63,27 +67,42 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     /// Adds a value. `create` turns a key's first value into the initial state, and `add` folds
     /// later values into that state.
     #[inline(always)]
-    pub(crate) fn add<V: Data>(
+    pub(crate) fn add<V: Row>(
         &mut self,
         key: K,
-        value: V,
+        mut value: V,
         create: &impl Fn(V) -> C,
         add: &impl Fn(&mut C, V),
     ) -> Result<(), Halt> {
         let hash = FxBuildHasher.hash_one(&key);
         if let Some((_, state)) = self.table.find_mut(hash, |entry| entry.0 == key) {
-            let growth = Self::estimate_growth(&value);
+            let growth = Self::keep_for_state(&mut value, &mut self.arena);
             add(state, value);
             return self.account_growth(growth);
         }
         self.insert(hash, key, create(value))
     }
 
+    /// Merges a pair of a block in memory, whose texts are compact and counted already.
+    #[inline(always)]
+    pub(crate) fn merge_stored(
+        &mut self,
+        (key, state): &(K, C),
+        merge: &impl Fn(&mut C, C),
+    ) -> Result<(), Halt> {
+        let hash = FxBuildHasher.hash_one(key);
+        if let Some((_, sum)) = self.table.find_mut(hash, |entry| entry.0 == *key) {
+            merge(sum, state.clone());
+            return self.account_growth(deep_size(state));
+        }
+        self.insert_compact(hash, key.clone(), state.clone())
+    }
+
     /// Like [`Self::add`], but copies the key only if it is new.
-    pub(crate) fn add_borrowed<Q, V: Data>(
+    pub(crate) fn add_borrowed<Q, V: Row>(
         &mut self,
         key: &Q,
-        value: V,
+        mut value: V,
         create: &impl Fn(V) -> C,
         add: &impl Fn(&mut C, V),
     ) -> Result<(), Halt>
@@ -93,7 +112,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     {
         let hash = FxBuildHasher.hash_one(key);
         if let Some((_, sum)) = self.table.find_mut(hash, |entry| entry.0.borrow() == key) {
-            let growth = Self::estimate_growth(&value);
+            let growth = Self::keep_for_state(&mut value, &mut self.arena);
             add(sum, value);
             return self.account_growth(growth);
         }
@@ -104,7 +123,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     /// the CPU cache.
     #[inline]
     pub(crate) fn prefetch<V>(&self, batch: &[(K, V)]) {
-        if const { needs_drop::<K>() } && self.table.len() > KEYS_IN_L2_CACHE {
+        if K::ALLOCATES && self.table.len() > KEYS_IN_L2_CACHE {
             let mut candidates = [None; 32];
             for (candidate, (key, _)) in candidates.iter_mut().zip(batch) {
                 *candidate = self.table.find(FxBuildHasher.hash_one(key), |_| true);
@@ -113,17 +132,24 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         }
     }
 
-    #[inline]
-    fn estimate_growth<V: Data>(value: &V) -> usize {
-        if const { needs_drop::<C>() } {
-            deep_size(value)
-        } else {
-            0
+    /// Prepares a value of which a state may keep parts, and returns by how much that may grow.
+    #[inline(always)]
+    fn keep_for_state<V: Row>(value: &mut V, arena: &mut TextArena) -> usize {
+        if C::SHARES_TEXT {
+            value.compact(arena);
         }
+        if has_heap::<C>() { deep_size(value) } else { 0 }
     }
 
     #[inline]
-    fn insert(&mut self, hash: u64, key: K, state: C) -> Result<(), Halt> {
+    fn insert(&mut self, hash: u64, mut key: K, mut state: C) -> Result<(), Halt> {
+        key.compact(&mut self.arena);
+        state.compact(&mut self.arena);
+        self.insert_compact(hash, key, state)
+    }
+
+    #[inline(always)]
+    fn insert_compact(&mut self, hash: u64, key: K, state: C) -> Result<(), Halt> {
         self.bytes += deep_size(&key) + deep_size(&state) + self.overhead;
         self.table
             .insert_unique(hash, (key, state), |entry| FxBuildHasher.hash_one(&entry.0));
@@ -136,7 +162,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
 
     #[inline]
     fn account_growth(&mut self, growth: usize) -> Result<(), Halt> {
-        if const { needs_drop::<C>() } {
+        if has_heap::<C>() {
             self.bytes += growth;
             self.updates += 1;
             if self.bytes > self.limit || self.updates > self.next_measurement {
@@ -150,7 +176,13 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     #[cold]
     fn measure(&mut self) -> Result<(), Halt> {
         self.bytes = 0;
-        for (key, state) in &self.table {
+        self.arena = TextArena::new();
+        for (key, state) in &mut self.table {
+            // The texts that states have dropped are between those that are still needed.
+            if C::SHARES_TEXT {
+                key.compact(&mut self.arena);
+                state.compact(&mut self.arena);
+            }
             self.bytes += deep_size(key) + deep_size(state) + self.overhead;
         }
         self.next_measurement = self.updates + self.updates / 2 + 64;
@@ -177,7 +209,11 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
     pub(crate) fn flush(&mut self, sink: Sink<'_, (K, C)>) -> Result<(), Halt> {
         if self.runs.as_ref().is_none_or(Runs::is_empty) {
             self.reset_estimate();
-            return sink(self.table.drain().collect());
+            let mut pairs = self.table.drain();
+            while pairs.len() > 0 {
+                sink(pairs.by_ref().take(BATCH_LENGTH).collect())?;
+            }
+            return Ok(());
         }
         // Spill the rest too, and free the table to make room for the merge buffers.
         self.spill()?;
@@ -252,7 +288,7 @@ mod tests {
         // This state grows faster than estimated, which only an exact measurement reveals.
         // Measurements happen after 1, 66 and 164 updates, and cause a spill if the table is more
         // than three quarters full.
-        let grow = |state: &mut String, _| state.push_str(&"x".repeat(1_000));
+        let grow = |state: &mut String, _| *state = "x".repeat(state.len() + 1_000);
         assert_eq!(first_spill(88_000, 1, "", grow), 1 + 66);
         assert_eq!(first_spill(89_000, 1, "", grow), 1 + 164);
     }

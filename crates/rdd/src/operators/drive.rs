@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::data::{Data, RddId, ShuffleId};
+use crate::Row;
+use crate::data::{RddId, ShuffleId};
 use crate::operators::action::collect_job;
 use crate::plan::context::{Context, ContextId, Runner};
 use crate::plan::job::{Job, JobError};
 use crate::plan::rdd::Rdd;
-use crate::storage::block::{Block, decode, try_encode};
+use crate::storage::block::{Block, decode, encode};
 
 impl Context {
     /// Like [`Self::on_driver`], but `f` can run jobs. It receives a function that sends an
@@ -37,40 +38,51 @@ impl Context {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[track_caller]
-    pub fn drive<A: Data, T: Data, R: Data>(
+    pub fn drive<A: Row, T: Row, R: Row>(
         &self,
         build: impl Fn(&Self, A) -> Rdd<T>,
         f: impl FnOnce(&mut dyn FnMut(A) -> Result<Vec<T>, JobError>) -> R,
     ) -> R {
-        let Some(log) = self.replay_log() else {
-            return f(&mut |argument| build(self, argument).collect());
-        };
-        let runner: Arc<dyn Runner> = Arc::new(DrivenRunner(self.runner().clone()));
-        // Each job has a new context, so its IDs do not depend on the jobs that a worker has seen.
-        let plan = |argument: A, encoded: Vec<u8>| {
-            let context = Self::with_replay_log(runner.clone(), self.parallelism(), None);
-            let rdd = build(&context, argument);
-            (collect_job(&rdd).with_argument(encoded), rdd)
-        };
-        log.serve_driven_jobs(&|encoded| {
-            let (_, argument): (u64, A) = decode(encoded).ok()?.pop()?;
-            Some(plan(argument, encoded.into()).0)
-        });
-        self.on_driver(|| {
-            let mut count = 0u64;
-            f(&mut |argument| {
-                // The number lets a worker distinguish two jobs with equal arguments.
-                count += 1;
-                let numbered = [(count, argument)];
-                let encoded = try_encode(&numbered).map_err(|error| JobError::Executor {
-                    message: error.to_string(),
-                })?;
-                let [(_, argument)] = numbered;
-                let (job, rdd) = plan(argument, encoded);
-                rdd.results(&job)
-            })
-        })
+        self.admit(&build);
+        drive_unchecked(self, build, f)
     }
+}
+
+/// Like [`Context::drive`], but `build` may capture values. The caller must make sure that they are
+/// equal in all processes.
+#[track_caller]
+pub fn drive_unchecked<A: Row, T: Row, R: Row>(
+    context: &Context,
+    build: impl Fn(&Context, A) -> Rdd<T>,
+    f: impl FnOnce(&mut dyn FnMut(A) -> Result<Vec<T>, JobError>) -> R,
+) -> R {
+    let Some(log) = context.replay_log() else {
+        return f(&mut |argument| build(context, argument).collect());
+    };
+    let runner: Arc<dyn Runner> = Arc::new(DrivenRunner(context.runner().clone()));
+    // Each job has a new context, so its IDs do not depend on the jobs that a worker has seen.
+    let plan = |argument: A, encoded: Vec<u8>| {
+        let own = Context::with_replay_log(runner.clone(), context.parallelism(), None);
+        let rdd = build(&own, argument);
+        (collect_job(&rdd).with_argument(encoded), rdd)
+    };
+    log.serve_driven_jobs(&|encoded| {
+        let (_, argument): (u64, A) = decode(encoded).ok()?.pop()?;
+        Some(plan(argument, encoded.into()).0)
+    });
+    context.on_driver(|| {
+        let mut count = 0u64;
+        f(&mut |argument| {
+            context.closures().check()?;
+            // The number lets a worker distinguish two jobs with equal arguments.
+            count += 1;
+            let numbered = [(count, argument)];
+            let encoded = encode(&numbered);
+            let [(_, argument)] = numbered;
+            let (job, rdd) = plan(argument, encoded);
+            rdd.results(&job)
+        })
+    })
 }
 
 /// The runner of the contexts that [`Context::drive`] creates. It refuses all other jobs, because

@@ -5,15 +5,18 @@
 //! table. If one key has too many rows on both sides, splitting cannot help, and the join falls
 //! back to a block nested loop.
 
-use std::mem::{needs_drop, take};
+use std::mem::take;
 
-use crate::data::{Data, Key, hash_to_bucket, key_hash};
-use crate::operators::join_table::{END_OF_CHAIN, JoinIndex, JoinTable};
-use crate::storage::batch::{Batcher, CowBatch, CowSink, Target, batch_length, for_each_owned};
+use rdd_types::TextArena;
+
+use crate::Row;
+use crate::data::{Key, hash_to_bucket, key_hash};
+use crate::operators::join_table::{END_OF_CHAIN, INDEX_BYTES, JoinIndex, JoinTable};
+use crate::row::deep_size;
+use crate::storage::batch::{BATCH_LENGTH, Batcher, CowBatch, CowSink, Target, for_each_owned};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::output::Output;
-use crate::storage::size::deep_size;
 use crate::storage::task::{Halt, TaskContext};
 
 /// The number of buckets that each split produces.
@@ -23,7 +26,7 @@ const BUCKETS_PER_SPLIT: usize = 32;
 #[derive(Clone, Copy)]
 pub(crate) struct OuterSides {
     left: bool,
-    right: bool,
+    pub(crate) right: bool,
 }
 
 impl OuterSides {
@@ -45,13 +48,13 @@ type EmitFn<'a, K, V, W> = &'a mut dyn FnMut(K, Option<V>, Option<W>) -> Result<
 /// Joins `left` and `right`, reading each of them once. `row` builds the output for each match, and
 /// for each unmatched pair that `unmatched` selects. Keys that compare equal may still differ, so a
 /// match always takes its key from the left pair.
-pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
+pub(crate) fn hash_join<K: Key, V: Row, W: Row, U: Row>(
     left: Input<'_, (K, V)>,
     right: Input<'_, (K, W)>,
     unmatched: OuterSides,
     task: &TaskContext<'_>,
     row: &impl Fn(Option<V>, Option<W>) -> Option<U>,
-    mut target: Target<'_, (K, U)>,
+    target: Target<'_, (K, U)>,
 ) -> Result<(), Halt> {
     let join = GraceJoin {
         task,
@@ -74,59 +77,51 @@ pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
             Ok(())
         })
     })?;
-    let index = JoinIndex::of(&build.pairs);
-    let table = JoinTable::new(&build.pairs, &index, unmatched.right);
-    if const { !needs_drop::<(K, V, W)>() }
-        && splitter.is_none()
-        && table.has_unique_keys()
-        && !unmatched.right
-    {
-        // Fast path: each input pair yields at most one fixed-size row, so batch sizes need no
-        // checks.
+    let Some(splitter) = splitter else {
+        let index = JoinIndex::of(&build.pairs);
+        let table = JoinTable::new(&build.pairs, &index, unmatched.right);
+        return probe_table(left, table, unmatched, row, target);
+    };
+    let mut out = Batcher::to(target);
+    let mut emit = |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row)));
+    let right = splitter.finish()?;
+    join.join_buckets(join.split(left, 0)?, right, 0, &mut emit)?;
+    out.flush()
+}
+
+/// Streams the left side past a table that holds the entire right side.
+pub(crate) fn probe_table<K: Key, V: Row, W: Row, U: Row>(
+    left: Input<'_, (K, V)>,
+    mut table: JoinTable<'_, K, W>,
+    unmatched: OuterSides,
+    row: &impl Fn(Option<V>, Option<W>) -> Option<U>,
+    mut target: Target<'_, (K, U)>,
+) -> Result<(), Halt> {
+    let mut scratch = Vec::new();
+    if !<(K, V, W)>::ALLOCATES && table.is_plain_lookup() && !unmatched.left {
+        // Each pair yields at most one row that allocates nothing, so batch sizes need no checks.
         return left(&mut |batch| {
-            batch
-                .chunks(batch_length::<(K, U)>())
-                .try_for_each(|pairs| {
-                    let mut rows = Vec::with_capacity(pairs.len());
-                    for (key, value) in pairs {
-                        let other = build
-                            .pairs
-                            .get(table.head(key) as usize)
-                            .map(|pair| pair.1.clone());
-                        if (other.is_some() || unmatched.left)
-                            && let Some(row) = row(Some(value.clone()), other)
-                        {
-                            rows.push((key.clone(), row));
-                        }
-                    }
-                    if rows.is_empty() {
-                        Ok(())
-                    } else {
-                        target.send(rows)
-                    }
-                })
+            batch.chunks(BATCH_LENGTH).try_for_each(|pairs| {
+                let matches = table.find_matches(pairs, &mut scratch);
+                let mut rows = Vec::with_capacity(matches.len());
+                for found in matches {
+                    let (key, value) = &pairs[found.row];
+                    let joined = row(Some(value.clone()), Some(table.value(found.head).clone()));
+                    rows.extend(joined.map(|joined| (key.clone(), joined)));
+                }
+                if rows.is_empty() {
+                    Ok(())
+                } else {
+                    target.send(rows)
+                }
+            })
         });
     }
     let mut out = Batcher::to(target);
     let mut emit = |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row)));
-    match splitter.map(Splitter::finish).transpose()? {
-        Some(right) => join.join_buckets(join.split(left, 0)?, right, 0, &mut emit)?,
-        None => probe_table(left, table, unmatched, emit)?,
-    }
-    out.flush()
-}
-
-/// Streams the left side past a table that holds the entire right side. To save a clone, each left
-/// pair is moved into its last output row.
-pub(crate) fn probe_table<K: Key, V: Data, W: Data>(
-    left: Input<'_, (K, V)>,
-    mut table: JoinTable<'_, K, W>,
-    unmatched: OuterSides,
-    mut emit: impl FnMut(K, Option<V>, Option<W>) -> Result<(), Halt>,
-) -> Result<(), Halt> {
-    let mut heads = Vec::new();
     left(&mut |batch| {
-        table.find_heads(&batch, &mut heads);
+        let mut matches = table.find_matches(&batch, &mut scratch);
+        // To save a clone, each left pair is moved into its last output row.
         let mut probe = |(key, value): (K, V), mut at: u32| {
             while let Some((_, other)) = table.next_match(&mut at) {
                 if at == END_OF_CHAIN {
@@ -136,28 +131,29 @@ pub(crate) fn probe_table<K: Key, V: Data, W: Data>(
             }
             emit(key, Some(value), None)
         };
-        let is_output = |head: u32| head != END_OF_CHAIN || unmatched.left;
-        match batch {
-            CowBatch::Owned(batch) if const { needs_drop::<(K, V)>() } => {
-                for (pair, &head) in batch.into_iter().zip(&heads) {
-                    if is_output(head) {
-                        probe(pair, head)?;
-                    }
-                }
-            }
-            batch => {
-                for (pair, &head) in batch.iter().zip(&heads) {
-                    if is_output(head) {
-                        probe(pair.clone(), head)?;
-                    }
-                }
-            }
+        let is_moved = <(K, V)>::ALLOCATES && matches!(batch, CowBatch::Owned(_));
+        if !unmatched.left && !is_moved {
+            return matches
+                .iter()
+                .try_for_each(|it| probe(batch[it.row].clone(), it.head));
         }
-        Ok(())
+        let mut index = 0;
+        for_each_owned(batch, |pair| {
+            index += 1;
+            match matches {
+                [found, rest @ ..] if found.row + 1 == index => {
+                    matches = rest;
+                    probe(pair, found.head)
+                }
+                _ if unmatched.left => probe(pair, END_OF_CHAIN),
+                _ => Ok(()),
+            }
+        })
     })?;
-    table
-        .unmatched()
-        .try_for_each(|(key, other)| emit(key.clone(), None, Some(other.clone())))
+    for (key, other) in table.unmatched() {
+        emit(key.clone(), None, Some(other.clone()))?;
+    }
+    out.flush()
 }
 
 /// A join whose right side exceeds the budget.
@@ -171,7 +167,7 @@ struct GraceJoin<'a> {
 type EmitPairsFn<'a, P, B> = &'a mut dyn FnMut(Option<&P>, Option<&B>) -> Result<(), Halt>;
 
 impl GraceJoin<'_> {
-    fn split<K: Key, V: Data>(
+    fn split<K: Key, V: Row>(
         &self,
         input: Input<'_, (K, V)>,
         level: u64,
@@ -181,7 +177,7 @@ impl GraceJoin<'_> {
         splitter.finish()
     }
 
-    fn join_buckets<K: Key, V: Data, W: Data>(
+    fn join_buckets<K: Key, V: Row, W: Row>(
         &self,
         left: Vec<Bucket>,
         right: Vec<Bucket>,
@@ -225,7 +221,7 @@ impl GraceJoin<'_> {
     }
 
     /// A full outer join that reads `probe` once for each part of `build` that fits into memory.
-    fn nested_loop<K: Key, P: Data, B: Data>(
+    fn nested_loop<K: Key, P: Row, B: Row>(
         &self,
         probe: Input<'_, (K, P)>,
         build: Input<'_, (K, B)>,
@@ -279,18 +275,21 @@ impl GraceJoin<'_> {
 /// The pairs collected for a hash table, and the table's estimated size in memory.
 struct BuildSide<T> {
     pairs: Vec<T>,
+    arena: TextArena,
     bytes: usize,
 }
 
-impl<T: Data> BuildSide<T> {
+impl<T: Row> BuildSide<T> {
     fn new() -> Self {
         Self {
             pairs: Vec::new(),
+            arena: TextArena::new(),
             bytes: 0,
         }
     }
 
-    fn push(&mut self, pair: T) {
+    fn push(&mut self, mut pair: T) {
+        pair.compact(&mut self.arena);
         self.bytes += table_size(&pair);
         self.pairs.push(pair);
     }
@@ -302,8 +301,8 @@ impl<T: Data> BuildSide<T> {
 
 /// Estimates the memory that a pair occupies in a `JoinTable`, including hash slots and its chain
 /// link.
-fn table_size<T: Data>(pair: &T) -> usize {
-    deep_size(pair) + 16
+fn table_size<T: Row>(pair: &T) -> usize {
+    deep_size(pair) + INDEX_BYTES
 }
 
 /// One hash partition of one side of a join.
@@ -314,7 +313,7 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn read<T: Data>(&self, task: &TaskContext<'_>, sink: CowSink<'_, T>) -> Result<(), Halt> {
+    fn read<T: Row>(&self, task: &TaskContext<'_>, sink: CowSink<'_, T>) -> Result<(), Halt> {
         OpenBlock::new(&self.pairs.block())?.read(task, &Halt::from, sink)
     }
 }
@@ -326,7 +325,7 @@ struct Splitter<K, V> {
     level: u64,
 }
 
-impl<K: Key, V: Data> Splitter<K, V> {
+impl<K: Key, V: Row> Splitter<K, V> {
     fn new(task: &TaskContext<'_>, level: u64) -> Self {
         // Leave three quarters of the memory limit to the hash table.
         let writer =

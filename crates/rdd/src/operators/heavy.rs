@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
-use serde::{Deserialize, Serialize};
 
-use crate::data::{Data, Key, hash_to_bucket, key_hash};
+use crate::Row;
+use crate::data::{Key, hash_to_bucket, key_hash};
 use crate::plan::job::JobError;
 use crate::plan::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
 use crate::plan::rdd::Rdd;
 
 /// A Misra-Gries sketch of the most frequent keys. Each count underestimates the true count by at
 /// most `missed`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(bound = "K: Key")]
-struct Sketch<K> {
+#[derive(Clone, Debug, Row)]
+struct Sketch<K: Key> {
     counts: FxHashMap<K, u64>,
     missed: u64,
     records: u64,
@@ -40,7 +39,7 @@ impl<K: Key> Sketch<K> {
 /// The result of [`Rdd::skew_join`].
 pub type Joined<K, V, W> = Rdd<(K, (V, W))>;
 
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Finds every key that accounts for at least the fraction `share` of all pairs, and returns it
     /// with an approximate count.
     ///
@@ -106,7 +105,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// # Panics
     ///
     /// If `partitions` is 0, or the contexts differ.
-    pub fn skew_join<W: Data>(
+    pub fn skew_join<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitions: usize,
@@ -135,7 +134,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         });
         // Replicate the other side's rows for every salt, so that any two matching rows still meet
         // exactly once.
-        let copied = other.flat_map(move |(key, value)| {
+        let copied = other.trusting().flat_map(move |(key, value)| {
             let pieces = right_salts.get(&key).copied().unwrap_or(1);
             (0..pieces).map(move |piece| ((key.clone(), piece), value.clone()))
         });

@@ -1,6 +1,7 @@
 //! Joins and cogroups: operators on two datasets of pairs with the same partitioner.
 
-use crate::data::{Data, Key};
+use crate::Row;
+use crate::data::Key;
 use crate::operators::combine::Combiner;
 use crate::operators::hash_join::{OuterSides, hash_join};
 use crate::plan::lineage::Dependency;
@@ -14,10 +15,10 @@ pub type Groups<V, W> = (Vec<V>, Vec<W>);
 /// The result of `full_outer_join` for a key; at least one value is present.
 pub type Either<V, W> = (Option<V>, Option<W>);
 
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Groups both datasets by key. Each key that occurs in either dataset is paired with its
     /// values from `self` and its values from `other`.
-    pub fn cogroup<W: Data>(
+    pub fn cogroup<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -39,6 +40,9 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// `(k, w)` in `other`. No shuffle is needed if both datasets already have the requested
     /// partitioner.
     ///
+    /// If `other` has at most 32 MiB, and the next operator is one such as `map` that drops the
+    /// partitioner, `self` is not shuffled either. So pass the smaller dataset as `other`.
+    ///
     /// ```
     /// # let context = rdd::Context::local(2)?;
     /// let orders = context.parallelize([(1, 250), (2, 900)], 2);
@@ -47,7 +51,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// assert_eq!(orders.join(&names, 2).collect()?, [(1, (250, "Ada".to_owned()))]);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn join<W: Data>(
+    pub fn join<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -62,7 +66,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 
     /// Like [`Self::join`], but also keeps the unmatched values of `self`, paired with `None`.
-    pub fn left_outer_join<W: Data>(
+    pub fn left_outer_join<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -78,7 +82,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 
     /// Like [`Self::join`], but also keeps the unmatched values of `other`, paired with `None`.
-    pub fn right_outer_join<W: Data>(
+    pub fn right_outer_join<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -95,7 +99,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
 
     /// Like [`Self::join`], but also keeps the unmatched values of both datasets, paired with
     /// `None`.
-    pub fn full_outer_join<W: Data>(
+    pub fn full_outer_join<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -119,7 +123,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 
     /// Returns the pairs whose key is not in the other dataset. This is an anti join.
-    pub fn subtract_by_key<W: Data>(
+    pub fn subtract_by_key<W: Row>(
         &self,
         other: &Rdd<(K, W)>,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -134,15 +138,15 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
 
     /// Implements all join types. `row` builds the output for each match, and for each unmatched
     /// value that `unmatched` selects.
-    fn join_with<W: Data, U: Data>(
+    fn join_with<W: Row, U: Row>(
         &self,
         operator: &'static str,
         other: &Rdd<(K, W)>,
         partitioner: &SharedPartitioner<K>,
         unmatched: OuterSides,
-        row: impl Fn(Option<V>, Option<W>) -> Option<U> + Send + Sync + 'static,
+        row: impl Fn(Option<V>, Option<W>) -> Option<U> + Copy + Send + Sync + 'static,
     ) -> Rdd<(K, U)> {
-        self.copartitioned(
+        let joined = self.copartitioned(
             operator,
             other,
             partitioner,
@@ -156,12 +160,31 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
                     target,
                 )
             },
-        )
+        );
+        if unmatched.right || !self.may_stream_past(other, partitioner) {
+            return joined;
+        }
+        let left = self.clone();
+        let right = other.clone();
+        let partitioner = partitioner.clone();
+        joined.clone().or_unpartitioned(move || {
+            let left = left.unpartitioned();
+            if !left.has_room_for_join() {
+                return joined;
+            }
+            left.streamed_join(
+                operator,
+                right.unpartitioned(),
+                &partitioner,
+                unmatched,
+                row,
+            )
+        })
     }
 
     /// Partitions both datasets with `partitioner`, and computes each output partition from the two
     /// corresponding input partitions.
-    fn copartitioned<W: Data, T: Data>(
+    fn copartitioned<W: Row, T: Row>(
         &self,
         operator: &'static str,
         other: &Rdd<(K, W)>,
@@ -192,7 +215,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 }
 
-fn add_left<K: Key, V: Data, W: Data>(
+fn add_left<K: Key, V: Row, W: Row>(
     groups: &mut Combiner<'_, K, Groups<V, W>>,
     batch: Vec<(K, V)>,
 ) -> Result<(), Halt> {
@@ -202,7 +225,7 @@ fn add_left<K: Key, V: Data, W: Data>(
     Ok(())
 }
 
-fn add_right<K: Key, V: Data, W: Data>(
+fn add_right<K: Key, V: Row, W: Row>(
     groups: &mut Combiner<'_, K, Groups<V, W>>,
     batch: Vec<(K, W)>,
 ) -> Result<(), Halt> {

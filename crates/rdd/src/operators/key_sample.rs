@@ -3,13 +3,15 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use rdd_types::TextArena;
+
 use crate::operators::narrow::Random;
 use crate::plan::job::JobError;
 use crate::plan::lineage::Dependency;
 use crate::plan::rdd::Rdd;
-use crate::storage::size::{deep_size, total_size};
+use crate::row::{deep_size, total_size};
 use crate::storage::task::Halt;
+use crate::{Row, SortKey};
 
 /// Number of sampled keys for each partition of the result.
 pub(crate) const SAMPLE_PER_PARTITION: usize = 100;
@@ -27,9 +29,9 @@ pub(crate) struct KeySample<K> {
     limit: u64,
 }
 
-impl<K: Key + Ord> KeySample<K> {
+impl<K: SortKey> KeySample<K> {
     /// Samples about `size` keys from the entire dataset.
-    pub(crate) fn of_all<T: Data>(
+    pub(crate) fn of_all<T: Row>(
         rdd: &Rdd<T>,
         key: &KeyOf<T, K>,
         size: usize,
@@ -39,7 +41,7 @@ impl<K: Key + Ord> KeySample<K> {
 
     /// Samples only the start of each partition. If the lineage contains a shuffle, all elements
     /// are sampled instead, because computing a prefix may cost as much as the whole partition.
-    pub(crate) fn of_prefixes<T: Data>(
+    pub(crate) fn of_prefixes<T: Row>(
         rdd: &Rdd<T>,
         key: &KeyOf<T, K>,
         size: usize,
@@ -55,7 +57,7 @@ impl<K: Key + Ord> KeySample<K> {
         )
     }
 
-    fn new<T: Data>(
+    fn new<T: Row>(
         rdd: &Rdd<T>,
         key: &KeyOf<T, K>,
         size: usize,
@@ -100,8 +102,8 @@ impl<K: Key + Ord> KeySample<K> {
             let (early, late) = keys.split_at(keys.len() / 2);
             for (early, late) in early.iter().zip(late) {
                 pairs += 1;
-                rising += usize::from(early < late);
-                falling += usize::from(early > late);
+                rising += usize::from(early.compare(late).is_lt());
+                falling += usize::from(early.compare(late).is_gt());
             }
         }
         // The share of equal pairs is about the reciprocal of the number of distinct keys.
@@ -118,14 +120,14 @@ impl<K: Key + Ord> KeySample<K> {
             let weight = (count << 16) / (keys.len() as u64).max(1);
             weighted.extend(keys.into_iter().map(|key| (key, weight)));
         }
-        weighted.sort_by(|a, b| a.0.cmp(&b.0));
+        weighted.sort_by(|a, b| a.0.compare(&b.0));
         weighted
     }
 }
 
 /// Reads up to `limit` elements of each partition. For each partition, returns the number of
 /// elements read and a sample of about `target_size` keys.
-fn sample_partitions<T: Data, K: Key>(
+fn sample_partitions<T: Row, K: Row>(
     rdd: &Rdd<T>,
     key: KeyOf<T, K>,
     target_size: usize,
@@ -136,6 +138,7 @@ fn sample_partitions<T: Data, K: Key>(
         // Divide the memory limit among the partitions, because the driver holds all their samples
         // at once.
         let memory = task.spill_policy().0.max(4 << 20) / parent.num_partitions();
+        let mut arena = TextArena::new();
         let mut random = Random::new(SEED, p as u64);
         let (mut keys, mut bytes) = (Vec::new(), 0);
         // Stratified sampling: pick one random element from every `step` consecutive ones. When the
@@ -145,7 +148,8 @@ fn sample_partitions<T: Data, K: Key>(
             while next < limit
                 && let Some(value) = batch.get(usize::try_from(next - count).unwrap_or(usize::MAX))
             {
-                let key = key(value).into_owned();
+                let mut key = key(value).into_owned();
+                key.compact(&mut arena);
                 bytes += deep_size(&key);
                 keys.push(key);
                 if keys.len().is_multiple_of(2) && (keys.len() >= 2 * target_size || bytes > memory)

@@ -10,12 +10,13 @@ use std::hash::Hash;
 
 use rustc_hash::FxHashMap;
 
-use crate::data::{Data, Key, hash_to_bucket, key_hash};
+use crate::Row;
+use crate::data::{Key, hash_to_bucket, key_hash};
 use crate::operators::combine::Combiner;
 use crate::plan::partitioner::SharedPartitioner;
+use crate::row::{deep_size, has_heap};
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::output::Output;
-use crate::storage::size::deep_size;
 use crate::storage::task::{Halt, TaskContext};
 
 /// Returns the number of pieces per block for a shuffle with this many partitions.
@@ -33,7 +34,7 @@ pub(crate) struct Buckets<'a, K, C> {
     writer: BlockWriter<(K, C)>,
 }
 
-impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
+impl<'a, K: Key, C: Row> Buckets<'a, K, C> {
     fn new(task: &TaskContext<'_>, partitioner: &'a SharedPartitioner<K>) -> Self {
         let partitions = partitioner.0.partitions();
         let pieces = pieces(partitions);
@@ -80,7 +81,7 @@ pub(crate) struct MapSideCombiner<'a, K, C> {
     buckets: Buckets<'a, K, C>,
 }
 
-impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
+impl<'a, K: Key, C: Row> MapSideCombiner<'a, K, C> {
     pub(crate) fn new(
         task: &TaskContext<'_>,
         partitioner: &'a SharedPartitioner<K>,
@@ -98,7 +99,7 @@ impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
         }
     }
 
-    pub(crate) fn add_all<V: Data>(
+    pub(crate) fn add_all<V: Row>(
         &mut self,
         pairs: Vec<(K, V)>,
         create: &impl Fn(V) -> C,
@@ -140,7 +141,7 @@ impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
 
     /// Like [`Self::add_all`], for one pair.
     #[inline]
-    pub(crate) fn add_one<V: Data>(
+    pub(crate) fn add_one<V: Row>(
         &mut self,
         (key, value): (K, V),
         create: &impl Fn(V) -> C,
@@ -162,7 +163,7 @@ impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
     }
 
     /// Like [`Self::add_one`], but copies the key only if it is new.
-    pub(crate) fn add_borrowed<Q, V: Data>(
+    pub(crate) fn add_borrowed<Q, V: Row>(
         &mut self,
         key: &Q,
         value: V,
@@ -210,7 +211,7 @@ impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
             .collect();
         // Keep using the table if heavy keys have states with heap data. Such states may grow
         // without bound, and `heavy` cannot spill them.
-        if std::mem::needs_drop::<C>() && !self.heavy.is_empty() {
+        if has_heap::<C>() && !self.heavy.is_empty() {
             self.heavy.clear();
             self.always_combine = true;
             return Ok(());
@@ -251,10 +252,7 @@ fn sample<K: Key>(sampled: &mut FxHashMap<K, usize>, key: K) {
 
 /// The sink for the key-value pairs that the closure of [`crate::Rdd::reduce_pairs_by_key`] emits.
 pub struct Pairs<'a, 'm, K, V> {
-    /// The combiner that receives the pairs. It is `None` when the user's closure is rerun to
-    /// compare its output between driver and worker. The pairs then go to `collected`.
-    side: Option<&'a mut MapSideCombiner<'m, K, V>>,
-    collected: Vec<(K, V)>,
+    side: &'a mut MapSideCombiner<'m, K, V>,
     merge: &'a dyn Fn(&mut V, V),
     failed: Option<Halt>,
 }
@@ -265,29 +263,16 @@ impl<K, V> std::fmt::Debug for Pairs<'_, '_, K, V> {
     }
 }
 
-impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
+impl<'a, 'm, K: Key, V: Row> Pairs<'a, 'm, K, V> {
     pub(crate) fn new(
         side: &'a mut MapSideCombiner<'m, K, V>,
         merge: &'a dyn Fn(&mut V, V),
     ) -> Self {
         Self {
-            side: Some(side),
-            collected: Vec::new(),
+            side,
             merge,
             failed: None,
         }
-    }
-
-    /// Runs `add`, and returns the pairs that it emits without combining them.
-    pub(crate) fn collect(add: impl FnOnce(&mut Pairs<'_, '_, K, V>)) -> Vec<(K, V)> {
-        let mut pairs = Pairs {
-            side: None,
-            collected: Vec::new(),
-            merge: &|_, _| {},
-            failed: None,
-        };
-        add(&mut pairs);
-        pairs.collected
     }
 
     /// Adds a pair.
@@ -299,25 +284,22 @@ impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
         if self.failed.is_some() {
             return;
         }
-        let Some(side) = &mut self.side else {
-            return self.collected.push((key.into(), value));
-        };
-        let added = side.add_borrowed(key, value, &|first| first, &self.merge);
+        let added = self
+            .side
+            .add_borrowed(key, value, &|first| first, &self.merge);
         self.failed = added.err();
     }
 
     pub(crate) fn finish(self) -> Result<(), Halt> {
         match self.failed {
             Some(failed) => Err(failed),
-            None => self
-                .side
-                .map_or(Ok(()), MapSideCombiner::check_combine_ratio),
+            None => self.side.check_combine_ratio(),
         }
     }
 }
 
 /// Total number of pieces in the blocks of one map task.
-const PIECES_PER_TASK: usize = 64;
+const PIECES_PER_TASK: usize = 256;
 /// Number of records after which the map side decides whether combining pays off.
 const TRIAL_RECORDS: usize = 32 * 1024;
 /// The sampling interval for finding heavy keys among the first `TRIAL_RECORDS` records.
@@ -362,7 +344,7 @@ mod tests {
             let mut pairs: Vec<(usize, usize)> = Vec::new();
             for output in side.finish().unwrap() {
                 let pieces = output.block().values::<Vec<(usize, usize)>>().unwrap();
-                assert_eq!(pieces.iter().filter(|piece| !piece.is_empty()).count(), 16);
+                assert_eq!(pieces.iter().filter(|piece| !piece.is_empty()).count(), 64);
                 pairs.extend(pieces.concat());
             }
             let sums =

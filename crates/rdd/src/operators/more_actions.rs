@@ -3,15 +3,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use crate::Row;
+use crate::data::Key;
 use crate::operators::action::collect_job;
 use crate::operators::narrow::Random;
+use crate::operators::partition_rows::Rows;
 use crate::plan::job::JobError;
 use crate::plan::lineage::Dependency;
 use crate::plan::partitioner::SharedPartitioner;
 use crate::plan::rdd::Rdd;
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Returns a uniform random sample of exactly `count` elements, without replacement. Returns
     /// all elements if there are fewer than `count`.
     ///
@@ -50,7 +52,7 @@ impl<T: Data> Rdd<T> {
             (Some(a), Some(b)) => Some(g(a, b)),
             (a, b) => a.or(b),
         };
-        let f = self.context.checked_reduce(f);
+        self.admit(&f);
         let parts = self.fold_partitions(None, move |all: &mut Option<T>, batch| {
             *all = all.take().into_iter().chain(batch).reduce(&f);
         });
@@ -64,7 +66,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     #[track_caller]
-    pub fn tree_aggregate<C: Data>(
+    pub fn tree_aggregate<C: Row>(
         &self,
         zero: C,
         depth: u32,
@@ -72,7 +74,8 @@ impl<T: Data> Rdd<T> {
         merge: impl Fn(&mut C, C) + Send + Sync + Clone + 'static,
     ) -> Result<C, JobError> {
         let zero = self.context.send(zero);
-        let add = self.context.checked_update(add);
+        self.admit(&add);
+        self.admit(&merge);
         let empty = zero.clone();
         let parts = self.fold_partitions(zero, move |sum, batch| {
             batch.into_iter().for_each(|value| add(sum, value));
@@ -122,9 +125,11 @@ impl<T: Data> Rdd<T> {
     #[track_caller]
     pub fn foreach_partition(
         &self,
-        f: impl Fn(Vec<T>) + Send + Sync + 'static,
+        f: impl Fn(Rows<T>) + Send + Sync + 'static,
     ) -> Result<(), JobError> {
-        self.run(f).map(|_| ())
+        self.admit(&f);
+        let done = self.map_rows("foreachPartition", move |_, rows| [f(rows)]);
+        done.count().map(drop)
     }
 
     /// Iterates over the elements, partition by partition. Each partition is computed by its own
@@ -158,7 +163,7 @@ impl<T: Data> Rdd<T> {
     }
 }
 
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Folds the values of each key, starting with `zero` in each task.
     #[track_caller]
     pub fn fold_by_key(
@@ -184,7 +189,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         seed: u64,
     ) -> Self {
         let seed = self.context.send(seed);
-        let fraction = self.context.checked_by_ref(fraction);
+        self.admit(&fraction);
         self.filter_random("sampleByKey", seed, move |(key, _), unit| {
             unit < fraction(key)
         })

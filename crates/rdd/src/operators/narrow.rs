@@ -1,26 +1,28 @@
 //! Operators that compute each partition from a bounded number of parent partitions.
 
-use std::mem::needs_drop;
 use std::sync::Arc;
 
-use crate::data::Data;
+use crate::Row;
 use crate::plan::deep_drop::DeepDrop;
 use crate::plan::lineage::Dependency;
 use crate::plan::rdd::Rdd;
 use crate::storage::batch::{BATCH_LENGTH, Batcher, batch_length, filter_batch, map_batch};
 use crate::storage::task::TaskError;
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Applies `f` to each element.
     #[track_caller]
-    pub fn map<U: Data>(&self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Rdd<U> {
-        let f = Arc::new(self.context.checked_map(f));
-        let (parent, for_batches) = (self.clone(), f.clone());
-        let mut mapped = self.narrow("map", None, move |p, task, sink| {
+    pub fn map<U: Row>(&self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Rdd<U> {
+        self.admit(&f);
+        let f = Arc::new(f);
+        let input = self.unpartitioned();
+        let parent = input.clone();
+        let for_batches = f.clone();
+        let mut mapped = input.narrow("map", None, move |p, task, sink| {
             parent.partition(p, task, &mut |batch| map_batch(batch, &*for_batches, sink))
         });
-        if const { needs_drop::<T>() && needs_drop::<U>() } && self.compute_each.is_some() {
-            let parent = DeepDrop::new(self.clone());
+        if T::ALLOCATES && U::ALLOCATES && input.compute_each.is_some() {
+            let parent = DeepDrop::new(input.clone());
             mapped.compute_each = Some(Arc::new(move |p, task, sink| {
                 parent.get().partition_each(p, task, |value| sink(f(value)))
             }));
@@ -30,13 +32,14 @@ impl<T: Data> Rdd<T> {
 
     /// Applies `f` to each element and concatenates the results.
     #[track_caller]
-    pub fn flat_map<U: Data, I: IntoIterator<Item = U>>(
+    pub fn flat_map<U: Row, I: IntoIterator<Item = U>>(
         &self,
         f: impl Fn(T) -> I + Send + Sync + 'static,
     ) -> Rdd<U> {
-        let f = self.context.checked_flat_map(f);
-        let parent = self.clone();
-        self.narrow("flatMap", None, move |p, task, sink| {
+        self.admit(&f);
+        let input = self.unpartitioned();
+        let parent = input.clone();
+        input.narrow("flatMap", None, move |p, task, sink| {
             parent.partition(p, task, &mut |batch| {
                 let mut out = Batcher::new(batch_length::<U>(), sink);
                 for value in batch {
@@ -52,8 +55,14 @@ impl<T: Data> Rdd<T> {
     /// Keeps the elements for which `keep` returns true.
     #[track_caller]
     pub fn filter(&self, keep: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
-        let keep = Arc::new(self.context.checked_by_ref(keep));
-        let (parent, for_batches) = (self.clone(), keep.clone());
+        self.admit(&keep);
+        let keep = Arc::new(keep);
+        self.with_alternative(move |input| input.filter_shared(keep.clone()))
+    }
+
+    fn filter_shared(&self, keep: Arc<impl Fn(&T) -> bool + Send + Sync + 'static>) -> Self {
+        let parent = self.clone();
+        let for_batches = keep.clone();
         let partitioner = self.lineage.partitioner.clone();
         let mut filtered = self.narrow("filter", partitioner, move |p, task, sink| {
             parent.partition(p, task, &mut |mut batch| {
@@ -65,7 +74,7 @@ impl<T: Data> Rdd<T> {
                 }
             })
         });
-        if const { needs_drop::<T>() } && self.compute_each.is_some() {
+        if T::ALLOCATES && self.compute_each.is_some() {
             let parent = DeepDrop::new(self.clone());
             filtered.compute_each = Some(Arc::new(move |p, task, sink| {
                 let pass = |value| if keep(&value) { sink(value) } else { Ok(()) };
@@ -75,26 +84,6 @@ impl<T: Data> Rdd<T> {
         filtered
     }
 
-    /// Applies `f` to each whole partition.
-    #[track_caller]
-    pub fn map_partitions<U: Data, I: IntoIterator<Item = U>>(
-        &self,
-        f: impl Fn(Vec<T>) -> I + Send + Sync + 'static,
-    ) -> Rdd<U> {
-        let f = self.context.checked_flat_map(f);
-        self.map_collected("mapPartitions", move |_, all| f(all))
-    }
-
-    /// Applies `f` to each whole partition and its index.
-    #[track_caller]
-    pub fn map_partitions_with_index<U: Data, I: IntoIterator<Item = U>>(
-        &self,
-        f: impl Fn(usize, Vec<T>) -> I + Send + Sync + 'static,
-    ) -> Rdd<U> {
-        let f = self.context.checked_zip(f);
-        self.map_collected("mapPartitionsWithIndex", f)
-    }
-
     /// Collects the elements of each partition into a single `Vec`.
     pub fn glom(&self) -> Rdd<Vec<T>> {
         self.map_collected("glom", |_, all| [all])
@@ -102,7 +91,7 @@ impl<T: Data> Rdd<T> {
 
     /// Pairs each element with the key that `f` returns.
     #[track_caller]
-    pub fn key_by<K: Data>(&self, f: impl Fn(&T) -> K + Send + Sync + 'static) -> Rdd<(K, T)> {
+    pub fn key_by<K: Row>(&self, f: impl Fn(&T) -> K + Send + Sync + 'static) -> Rdd<(K, T)> {
         self.map(move |value| (f(&value), value))
     }
 
@@ -122,7 +111,7 @@ impl<T: Data> Rdd<T> {
     /// # Panics
     ///
     /// If the contexts differ.
-    pub fn cartesian<U: Data>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
+    pub fn cartesian<U: Row>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
         self.assert_same_context(other);
         let (left, right) = (self.clone(), other.clone());
         let (count, dependencies) = (
@@ -161,7 +150,7 @@ impl<T: Data> Rdd<T> {
     /// # Panics
     ///
     /// If the numbers of partitions or the contexts differ.
-    pub fn zip<U: Data>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
+    pub fn zip<U: Row>(&self, other: &Rdd<U>) -> Rdd<(T, U)> {
         self.zip_collected("zip", other, |left: Vec<T>, right: Vec<U>| {
             let lengths = (left.len(), right.len());
             if lengths.0 == lengths.1 {
@@ -181,12 +170,12 @@ impl<T: Data> Rdd<T> {
     ///
     /// If the numbers of partitions or the contexts differ.
     #[track_caller]
-    pub fn zip_partitions<U: Data, V: Data>(
+    pub fn zip_partitions<U: Row, V: Row>(
         &self,
         other: &Rdd<U>,
         f: impl Fn(Vec<T>, Vec<U>) -> Vec<V> + Send + Sync + 'static,
     ) -> Rdd<V> {
-        let f = self.context.checked_zip(f);
+        self.admit(&f);
         self.zip_collected("zipPartitions", other, move |left, right| {
             Ok(f(left, right))
         })
@@ -266,7 +255,7 @@ impl<T: Data> Rdd<T> {
 
     /// Applies a stateful transformation to each batch. `start(p)` creates the closure that
     /// transforms the batches of partition `p`.
-    pub(crate) fn scan<U: Data, F: FnMut(Vec<T>) -> Vec<U>>(
+    pub(crate) fn scan<U: Row, F: FnMut(Vec<T>) -> Vec<U>>(
         &self,
         operator: &'static str,
         start: impl Fn(usize) -> F + Send + Sync + 'static,
@@ -280,7 +269,7 @@ impl<T: Data> Rdd<T> {
 
     /// Maps each element with `f`, which also receives the partition index and the element's
     /// position in the partition.
-    pub(crate) fn map_with_position<U: Data>(
+    pub(crate) fn map_with_position<U: Row>(
         &self,
         operator: &'static str,
         f: impl Fn(usize, u64, T) -> U + Send + Sync + 'static,
@@ -312,7 +301,7 @@ impl<T: Data> Rdd<T> {
         })
     }
 
-    pub(crate) fn map_collected<U: Data, I: IntoIterator<Item = U>>(
+    pub(crate) fn map_collected<U: Row, I: IntoIterator<Item = U>>(
         &self,
         operator: &'static str,
         f: impl Fn(usize, Vec<T>) -> I + Send + Sync + 'static,
@@ -328,7 +317,7 @@ impl<T: Data> Rdd<T> {
         })
     }
 
-    pub(crate) fn zip_collected<U: Data, V: Data>(
+    pub(crate) fn zip_collected<U: Row, V: Row>(
         &self,
         operator: &'static str,
         other: &Rdd<U>,
@@ -367,7 +356,7 @@ impl<T: Data> Rdd<T> {
     }
 }
 
-impl<K: Data, V: Data> Rdd<(K, V)> {
+impl<K: Row, V: Row> Rdd<(K, V)> {
     /// Returns the keys of all pairs.
     pub fn keys(&self) -> Rdd<K> {
         self.map(|(key, _)| key)
@@ -380,27 +369,28 @@ impl<K: Data, V: Data> Rdd<(K, V)> {
 
     /// Applies `f` to each value. Keys stay in their partitions, so the partitioner is kept.
     #[track_caller]
-    pub fn map_values<W: Data>(&self, f: impl Fn(V) -> W + Send + Sync + 'static) -> Rdd<(K, W)> {
-        let f = self.context.checked_map(f);
-        let parent = self.clone();
-        self.narrow(
-            "mapValues",
-            self.lineage.partitioner.clone(),
-            move |p, task, sink| {
+    pub fn map_values<W: Row>(&self, f: impl Fn(V) -> W + Send + Sync + 'static) -> Rdd<(K, W)> {
+        self.admit(&f);
+        let f = Arc::new(f);
+        self.with_alternative(move |input| {
+            let parent = input.clone();
+            let f = f.clone();
+            let partitioner = input.lineage.partitioner.clone();
+            input.narrow("mapValues", partitioner, move |p, task, sink| {
                 parent.partition(p, task, &mut |batch| {
                     map_batch(batch, |(k, v)| (k, f(v)), sink)
                 })
-            },
-        )
+            })
+        })
     }
 
     /// Applies `f` to each value and pairs each result with the key. The partitioner is kept.
     #[track_caller]
-    pub fn flat_map_values<W: Data, I: IntoIterator<Item = W>>(
+    pub fn flat_map_values<W: Row, I: IntoIterator<Item = W>>(
         &self,
         f: impl Fn(V) -> I + Send + Sync + 'static,
     ) -> Rdd<(K, W)> {
-        let f = self.context.checked_flat_map(f);
+        self.admit(&f);
         let parent = self.clone();
         self.narrow(
             "flatMapValues",

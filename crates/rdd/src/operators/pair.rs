@@ -3,19 +3,18 @@
 
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use crate::Row;
+use crate::data::Key;
 use crate::operators::combine::{Combiner, KEYS_IN_L2_CACHE};
 use crate::operators::map_side::{MapSideCombiner, Pairs, pieces};
 use crate::operators::shuffle::PieceReader;
 use crate::plan::lineage::{Dependency, MapWork};
 use crate::plan::partitioner::{Partitioner, SharedPartitioner};
 use crate::plan::rdd::Rdd;
-use crate::storage::batch::for_each_owned;
+use crate::storage::batch::CowBatch;
 use crate::storage::task::TaskContext;
 
-type MergeFn<C> = dyn Fn(&mut C, C) + Send + Sync;
-
-impl<K: Key, V: Data> Rdd<(K, V)> {
+impl<K: Key, V: Row> Rdd<(K, V)> {
     /// Moves each pair to its key's partition. Does nothing if the dataset already has this
     /// partitioner.
     pub fn partition_by(&self, partitioner: impl Into<SharedPartitioner<K>>) -> Self {
@@ -44,16 +43,16 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     ///
     /// The result must not depend on the order of the values.
     #[track_caller]
-    pub fn combine_by_key<C: Data>(
+    pub fn combine_by_key<C: Row>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
         create: impl Fn(V) -> C + Send + Sync + 'static,
         add: impl Fn(&mut C, V) + Send + Sync + 'static,
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
-        let create = self.context.checked_map(create);
-        let add = self.context.checked_update(add);
-        let merge = self.context.checked_update(merge);
+        self.admit(&create);
+        self.admit(&add);
+        self.admit(&merge);
         self.combine("combineByKey", &partitioner.into(), create, add, merge)
     }
 
@@ -67,7 +66,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         partitioner: impl Into<SharedPartitioner<K>>,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Self {
-        let f = self.context.checked_reduce(f);
+        self.admit(&f);
         let f = Arc::new(f);
         let g = f.clone();
         let into = move |a: &mut V, b| *a = f(a.clone(), b);
@@ -83,7 +82,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     /// Folds the values of each key into a copy of `zero` with `add`, and merges the results of two
     /// tasks with `merge`.
     #[track_caller]
-    pub fn aggregate_by_key<C: Data>(
+    pub fn aggregate_by_key<C: Row>(
         &self,
         zero: C,
         partitioner: impl Into<SharedPartitioner<K>>,
@@ -91,8 +90,8 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         merge: impl Fn(&mut C, C) + Send + Sync + 'static,
     ) -> Rdd<(K, C)> {
         let zero = self.context.send(zero);
-        let add = self.context.checked_update(add);
-        let merge = self.context.checked_update(merge);
+        self.admit(&add);
+        self.admit(&merge);
         let add = Arc::new(add);
         let first = add.clone();
         let create = move |value| {
@@ -122,7 +121,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         )
     }
 
-    fn combine<C: Data>(
+    fn combine<C: Row>(
         &self,
         operator: &'static str,
         partitioner: &SharedPartitioner<K>,
@@ -133,11 +132,11 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         if self.lineage.partitioner.as_ref() == Some(&partitioner.0.id()) {
             return self.combine_within_partitions(operator, create, add, merge);
         }
-        let merge: Arc<MergeFn<C>> = Arc::new(merge);
+        let merge = Arc::new(merge);
         let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
         let map = move |p: usize, task: &TaskContext<'_>| {
             let mut side = MapSideCombiner::new(task, &to, &*map_merge);
-            if const { std::mem::needs_drop::<(K, V)>() }
+            if <(K, V)>::ALLOCATES
                 && let Some(compute) = parent.unbatched()
             {
                 compute(p, task, &mut |pair| side.add_one(pair, &create, &add))?;
@@ -151,7 +150,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
 
     /// Combines without a shuffle. All pairs with the same key must already be in the same
     /// partition.
-    fn combine_within_partitions<C: Data>(
+    fn combine_within_partitions<C: Row>(
         &self,
         operator: &'static str,
         create: impl Fn(V) -> C + Send + Sync + 'static,
@@ -176,7 +175,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
     }
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Fuses `flat_map` and `reduce_by_key` to avoid copying every key.
     ///
     /// `pairs` emits the key-value pairs of an element, with borrowed keys. A key is copied only
@@ -195,26 +194,23 @@ impl<T: Data> Rdd<T> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[track_caller]
-    pub fn reduce_pairs_by_key<K: Key, V: Data>(
+    pub fn reduce_pairs_by_key<K: Key, V: Row>(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
         pairs: impl Fn(&T, &mut Pairs<'_, '_, K, V>) + Send + Sync + 'static,
         f: impl Fn(V, V) -> V + Send + Sync + 'static,
     ) -> Rdd<(K, V)> {
-        let f = self.context.checked_reduce(f);
-        let pairs = self.context.check(pairs, |pairs, value: T| {
-            Pairs::collect(|into| pairs(&value, into))
-        });
+        self.admit(&f);
+        self.admit(&pairs);
         let partitioner = partitioner.into();
-        let merge: Arc<MergeFn<V>> = Arc::new(move |a: &mut V, b| *a = f(a.clone(), b));
+        let merge = Arc::new(move |a: &mut V, b| *a = f(a.clone(), b));
         let (parent, to, map_merge) = (self.clone(), partitioner.clone(), merge.clone());
         let map = move |p: usize, task: &TaskContext<'_>| {
             let mut side = MapSideCombiner::new(task, &to, &*map_merge);
             parent.partition_ref(p, task, &mut |batch| {
                 let mut into = Pairs::new(&mut side, &*map_merge);
                 for value in batch {
-                    pairs.observe(value, || value.clone());
-                    (pairs.f)(value, &mut into);
+                    pairs(value, &mut into);
                 }
                 into.finish()
             })?;
@@ -225,12 +221,12 @@ impl<T: Data> Rdd<T> {
 
     /// Creates a shuffle with the map side `map`, and a dataset that merges the shuffled states by
     /// key.
-    fn combine_shuffled<K: Key, C: Data>(
+    fn combine_shuffled<K: Key, C: Row>(
         &self,
         operator: &'static str,
         partitioner: &SharedPartitioner<K>,
         map: MapWork,
-        merge: Arc<MergeFn<C>>,
+        merge: Arc<impl Fn(&mut C, C) + Send + Sync + 'static>,
     ) -> Rdd<(K, C)> {
         let (count, id) = (partitioner.0.partitions(), Some(partitioner.0.id()));
         let shuffle = self.context.shuffle(self.lineage.clone(), count, map);
@@ -249,16 +245,23 @@ impl<T: Data> Rdd<T> {
                 // piece.
                 for piece in 0..pieces(count) {
                     // Batches only serve to prefetch the keys of a large table.
-                    if const { std::mem::needs_drop::<K>() } && keys <= KEYS_IN_L2_CACHE {
+                    if K::ALLOCATES && keys <= KEYS_IN_L2_CACHE {
                         reader.read_each(piece, task, &mut |(key, state)| {
-                            combiner.add(key, state, &|c| c, &merge)
+                            combiner.add(key, state, &|c| c, merge)
                         })?;
                     } else {
                         reader.read(piece, task, &mut |batch| {
                             combiner.prefetch(&batch);
-                            for_each_owned(batch, |(key, state)| {
-                                combiner.add(key, state, &|c| c, &merge)
-                            })
+                            match batch {
+                                CowBatch::Borrowed(pairs) => pairs
+                                    .iter()
+                                    .try_for_each(|pair| combiner.merge_stored(pair, merge)),
+                                CowBatch::Owned(pairs) => {
+                                    pairs.into_iter().try_for_each(|(key, state)| {
+                                        combiner.add(key, state, &|c| c, merge)
+                                    })
+                                }
+                            }
                         })?;
                     }
                     keys = combiner.keys();
@@ -270,6 +273,6 @@ impl<T: Data> Rdd<T> {
 }
 
 /// Takes the values out of a block, cloning them if it is shared.
-pub(crate) fn into_values<T: Data>(block: Arc<Vec<T>>) -> Vec<T> {
+pub(crate) fn into_values<T: Row>(block: Arc<Vec<T>>) -> Vec<T> {
     Arc::try_unwrap(block).unwrap_or_else(|shared| shared.to_vec())
 }

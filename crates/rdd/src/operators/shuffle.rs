@@ -1,21 +1,20 @@
 //! The map side of shuffles that only move elements, and the reduce-side readers for all shuffles.
 
 use std::borrow::Cow;
-use std::mem::needs_drop;
 use std::sync::Arc;
 
-use crate::data::Data;
+use crate::Row;
 use crate::plan::lineage::{Dependency, Shuffle};
 use crate::plan::rdd::Rdd;
+use crate::row::prefetch;
 use crate::storage::batch::{CowSink, ElementSink, Target, for_each_owned, in_slices};
 use crate::storage::block::BlockError;
 use crate::storage::block_reader::{OpenBlock, read_chunks};
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::output::{AssembleFn, Output};
-use crate::storage::size::prefetch;
 use crate::storage::task::{FetchError, Halt, TaskContext};
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Shuffles all elements into one partition, in their order.
     pub(crate) fn gather(&self) -> Self {
         let shuffle = self.exchange(1, |_| 0);
@@ -58,7 +57,7 @@ impl<T: Data> Rdd<T> {
 impl Shuffle {
     /// Streams partition `reduce` into `sink`. The shuffle must have been created by
     /// [`Rdd::exchange`].
-    pub(crate) fn read<T: Data>(
+    pub(crate) fn read<T: Row>(
         &self,
         reduce: usize,
         task: &TaskContext<'_>,
@@ -76,7 +75,7 @@ impl Shuffle {
 
     /// Returns a function that turns a block error into a fetch failure, so that the unreadable
     /// block is recomputed.
-    fn fetch_failure(&self, map: usize, reduce: usize) -> impl Fn(BlockError) -> Halt {
+    pub(crate) fn fetch_failure(&self, map: usize, reduce: usize) -> impl Fn(BlockError) -> Halt {
         move |source| {
             Halt::from(FetchError {
                 shuffle: self.id,
@@ -97,7 +96,7 @@ pub(crate) struct PieceReader<'a, T> {
     blocks: Vec<OpenBlock<Vec<T>>>,
 }
 
-impl<'a, T: Data> PieceReader<'a, T> {
+impl<'a, T: Row> PieceReader<'a, T> {
     pub(crate) fn open(
         shuffle: &'a Shuffle,
         reduce: usize,
@@ -148,7 +147,7 @@ impl<'a, T: Data> PieceReader<'a, T> {
             .collect()
     }
 
-    /// Like [`Self::read`], but passes single elements, which must own heap data.
+    /// Like [`Self::read`], but passes single elements, which must allocate.
     pub(crate) fn read_each(
         &self,
         piece: usize,
@@ -191,7 +190,7 @@ impl<'a, T: Data> PieceReader<'a, T> {
                 OpenBlock::Values(pieces) => {
                     let values = pieces.get(piece).map_or(&[][..], Vec::as_slice);
                     in_slices(values, task, &mut |batch| {
-                        if const { needs_drop::<T>() } {
+                        if T::ALLOCATES {
                             prefetch(batch.iter());
                         }
                         sink(batch.into())

@@ -3,32 +3,33 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
-use std::mem::needs_drop;
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use crate::data::Key;
 use crate::operators::key_sample::{KeyOf, KeySample, SAMPLE_PER_PARTITION};
 use crate::operators::shuffle::PieceReader;
-use crate::operators::sorter::{Sorter, sort_by_key, sort_encoded};
+use crate::operators::sorter::{MOVED_BYTES_MAX, Sorter, sort_by_key, sort_encoded};
 use crate::plan::job::JobError;
 use crate::plan::lineage::{Dependency, Shuffle};
 use crate::plan::partitioner::{
     Order, Partitioner, PartitionerId, RangePartitioner, SharedPartitioner,
 };
 use crate::plan::rdd::Rdd;
-use crate::storage::abbreviation::Abbreviator;
+use crate::row::has_heap;
+use crate::row::sort_key::common_prefix;
 use crate::storage::batch::{Sink, Target};
 use crate::storage::output::Output;
 use crate::storage::task::TaskContext;
+use crate::{Row, SortKey};
 
-/// The total number of key ranges for elements that own heap data. Sorting reads and frees their
-/// allocations in random order, which is fast only if a range fits in the CPU cache.
+/// The total number of key ranges for large elements. Sorting reads them and their heap data
+/// in random order, which is fast only if a range fits in the CPU cache.
 const RANGE_COUNT: usize = 512;
 /// The minimum number of elements per range.
 const RANGE_ELEMENTS_MIN: u64 = 32;
 const SAMPLE_PER_RANGE: usize = 8;
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Sorts the dataset by the key that `f` returns, both within and across partitions. The sort
     /// is stable. This call runs jobs to sample the keys, and may already run the shuffle.
     ///
@@ -39,13 +40,14 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if one of these jobs fails.
     #[track_caller]
-    pub fn sorted_by<K: Key + Ord>(
+    pub fn sorted_by<K: SortKey>(
         &self,
         partitions: usize,
         order: Order,
-        f: impl Fn(&T) -> K + Send + Sync + Clone + 'static,
+        f: impl Fn(&T) -> K + Send + Sync + 'static,
     ) -> Result<Self, JobError> {
-        let f = Arc::new(self.context.checked_by_ref(f));
+        self.admit(&f);
+        let f = Arc::new(f);
         let f = move |value: &T| f(value);
         self.sample_sort::<K>(
             "sortBy",
@@ -59,17 +61,18 @@ impl<T: Data> Rdd<T> {
     /// Sorts each partition on its own by the key that `f` returns. The sort is stable, and this
     /// call runs no job. As in [`Self::sorted_by`], `f` must always return the same key.
     #[track_caller]
-    pub fn sort_within_partitions<K: Key + Ord>(
+    pub fn sort_within_partitions<K: SortKey>(
         &self,
         order: Order,
         f: impl Fn(&T) -> K + Send + Sync + 'static,
     ) -> Self {
         let order = self.context.send(order);
-        let f = Arc::new(self.context.checked_by_ref(f));
+        self.admit(&f);
+        let f = Arc::new(f);
         let g = f.clone();
         self.sort_partitions(
             move |values| sort_by_key::<T, K>(values, |value| Cow::Owned(f(value)), order),
-            move |a, b| order.apply(g(a).cmp(&g(b))),
+            move |a, b| order.apply(g(a).compare(&g(b))),
         )
     }
 
@@ -89,7 +92,7 @@ impl<T: Data> Rdd<T> {
 
     /// Implements `sorted_by` and `sorted_by_key`. `partitioner` gives the partitioner ID of the
     /// result, if any.
-    fn sample_sort<K: Key + Ord>(
+    fn sample_sort<K: SortKey>(
         &self,
         operator: &'static str,
         partitions: usize,
@@ -115,10 +118,10 @@ impl<T: Data> Rdd<T> {
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
         let compute = move |p, task: &TaskContext<'_>, mut target: Target<'_, T>| {
             let sort = |values: &mut [T]| sort_by_key(values, &key, order);
-            let compare = |a: &T, b: &T| order.apply(key(a).cmp(&key(b)));
+            let compare = |a: &T, b: &T| order.apply(key(a).compare(&key(b)));
             let reader = PieceReader::<T>::open(&shuffle, p, task)?;
             for piece in 0..ranges.pieces {
-                if const { needs_drop::<T>() }
+                if T::ALLOCATES
                     && sort_encoded(&reader, piece, &key, order, task, target.reborrow())?
                 {
                     continue;
@@ -139,14 +142,15 @@ impl<T: Data> Rdd<T> {
     /// Sampling the whole input would compute it twice. If the input is in random order, sampling
     /// the start of each partition is enough. To confirm that, this runs the shuffle and checks
     /// that the partitions are balanced. If they are, later jobs reuse the shuffle's blocks.
-    fn shuffle_by_range<K: Key + Ord>(
+    fn shuffle_by_range<K: SortKey>(
         &self,
         key: &KeyOf<T, K>,
         partitions: usize,
         order: Order,
         exchange: &dyn Fn(Arc<Ranges<K>>) -> Arc<Shuffle>,
     ) -> Result<(Arc<Ranges<K>>, Arc<Shuffle>), JobError> {
-        let target_ranges = if needs_drop::<T>() { RANGE_COUNT } else { 1 };
+        let is_small = !has_heap::<T>() && size_of::<T>() <= MOVED_BYTES_MAX;
+        let target_ranges = if is_small { 1 } else { RANGE_COUNT };
         let size = (SAMPLE_PER_PARTITION * partitions).max(SAMPLE_PER_RANGE * target_ranges);
         let plan = |sample: KeySample<K>| {
             let max_ranges =
@@ -187,7 +191,7 @@ impl<T: Data> Rdd<T> {
     }
 }
 
-impl<K: Key + Ord> Rdd<K> {
+impl<K: Key + SortKey> Rdd<K> {
     /// Samples the dataset, and creates a partitioner whose ranges hold roughly equal numbers of
     /// elements.
     ///
@@ -208,7 +212,7 @@ impl<K: Key + Ord> Rdd<K> {
     }
 }
 
-impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
+impl<K: SortKey, V: Row> Rdd<(K, V)> {
     /// Like [`Rdd::sorted_by`], but sorts pairs by their key. The order of values with equal keys
     /// is unspecified.
     ///
@@ -225,21 +229,19 @@ impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
     /// Keeps the pairs with keys in `low..=high`.
     pub fn filter_by_range(&self, low: K, high: K) -> Self {
         let (low, high) = self.context.on_driver(|| (low, high));
-        self.filter(move |(key, _)| low <= *key && *key <= high)
+        self.trusting()
+            .filter(move |(key, _)| low.compare(key).is_le() && key.compare(&high).is_le())
     }
 }
 
-impl<K: Key, V: Data + Ord> Rdd<(K, V)>
-where
-    K: Ord,
-{
+impl<K: Key + SortKey, V: SortKey> Rdd<(K, V)> {
     /// Moves each pair to its key's partition and sorts each partition by key, then value.
     pub fn repartition_and_sort_within_partitions(
         &self,
         partitioner: impl Into<SharedPartitioner<K>>,
     ) -> Self {
         self.partition_by(partitioner)
-            .sort_partitions(<[_]>::sort, Ord::cmp)
+            .sort_partitions(|pairs| pairs.sort_by(SortKey::compare), SortKey::compare)
     }
 }
 
@@ -251,12 +253,14 @@ struct Ranges<K> {
     pieces: usize,
     /// The inclusive upper bounds of the ranges, in ascending order. The last range is unbounded.
     bounds: Vec<K>,
-    abbreviated: Option<(Abbreviator, Vec<u64>)>,
+    /// What the abbreviations of the bounds skip.
+    prefix: Vec<u8>,
+    abbreviations: Vec<u64>,
     /// The output bucket of each range, computed as `partition * pieces + piece`.
     buckets: Vec<usize>,
 }
 
-impl<K: Key + Ord> Ranges<K> {
+impl<K: SortKey> Ranges<K> {
     fn new(sample: KeySample<K>, partitions: usize, pieces: usize, order: Order) -> Self {
         let sample = sample.into_weighted();
         let quantiles = |count| RangePartitioner::of_sorted_sample(&sample, count, order);
@@ -267,7 +271,7 @@ impl<K: Key + Ord> Ranges<K> {
         for (range, bound) in bounds.iter().enumerate() {
             // After a partition bound, the next range is the first piece of the next partition.
             // Otherwise it is the next piece of the same partition.
-            let previous = partitioner.bounds.binary_search(bound);
+            let previous = partitioner.bounds.binary_search_by(|it| it.compare(bound));
             buckets.push(previous.map_or(buckets[range] + 1, |partition| (partition + 1) * pieces));
         }
         if order == Order::Descending {
@@ -276,36 +280,28 @@ impl<K: Key + Ord> Ranges<K> {
                 .iter_mut()
                 .for_each(|bucket| *bucket = last - *bucket);
         }
-        let abbreviated = Abbreviator::new(bounds.iter()).map(|abbreviator| {
-            let numbers = bounds
-                .iter()
-                .map(|key| abbreviator.abbreviate(key))
-                .collect();
-            (abbreviator, numbers)
-        });
+        let prefix = common_prefix(bounds.iter());
+        let abbreviations = bounds.iter().map(|key| key.abbreviate(&prefix)).collect();
         Self {
             partitioner,
             pieces,
             bounds,
-            abbreviated,
+            prefix,
+            abbreviations,
             buckets,
         }
     }
 
     #[inline]
     fn bucket(&self, key: &K) -> usize {
-        let (mut start, mut end) = (0, self.bounds.len());
-        if needs_drop::<K>()
-            && let Some((abbreviator, numbers)) = &self.abbreviated
-        {
-            let number = abbreviator.abbreviate(key);
-            start = numbers.partition_point(|bound| *bound < number);
-            // Full keys need to be compared only if the abbreviation ties with a bound.
-            if numbers.get(start) != Some(&number) {
-                return self.buckets[start];
-            }
-            end = numbers.partition_point(|bound| *bound <= number);
+        let number = key.abbreviate(&self.prefix);
+        let start = self.abbreviations.partition_point(|bound| *bound < number);
+        // Full keys need to be compared only if the abbreviation ties with a bound.
+        if self.abbreviations.get(start) != Some(&number) {
+            return self.buckets[start];
         }
-        self.buckets[start + self.bounds[start..end].partition_point(|bound| bound < key)]
+        let end = self.abbreviations.partition_point(|bound| *bound <= number);
+        let ties = &self.bounds[start..end];
+        self.buckets[start + ties.partition_point(|bound| bound.compare(key).is_lt())]
     }
 }

@@ -2,33 +2,37 @@
 
 use std::borrow::Cow;
 use std::hint::black_box;
-use std::mem::needs_drop;
 
-use crate::data::{Data, Key};
+use rdd_types::TextArena;
+
 use crate::operators::shuffle::PieceReader;
 use crate::plan::partitioner::Order;
 use crate::plan::rdd::append;
-use crate::storage::abbreviation::Abbreviator;
+use crate::row::encoding::Decoder;
+use crate::row::sort_key::common_prefix;
+use crate::row::{compact_all, deep_size, has_heap, prefetch, total_size};
 use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink, Target};
-use crate::storage::block::{BlockError, check, has_positional_encoding, take_positional};
+use crate::storage::block::{BlockError, check};
 use crate::storage::run_file::{CompareFn, Runs};
-use crate::storage::size::{deep_size, prefetch, total_size};
 use crate::storage::task::{Halt, TaskContext};
+use crate::{Row, SortKey};
 
 /// A stable external sorter that spills a sorted run whenever its buffer is full.
 pub(crate) struct Sorter<'a, T> {
     buffer: Vec<T>,
+    arena: TextArena,
     bytes: usize,
     limit: usize,
     runs: Runs,
     sort: &'a dyn Fn(&mut [T]),
 }
 
-impl<'a, T: Data> Sorter<'a, T> {
+impl<'a, T: Row> Sorter<'a, T> {
     pub(crate) fn new(task: &TaskContext<'_>, expected: usize, sort: &'a dyn Fn(&mut [T])) -> Self {
         let (limit, directory) = task.spill_policy();
         Self {
             buffer: Vec::with_capacity(expected.min(limit / 2 / size_of::<T>().max(1))),
+            arena: TextArena::new(),
             bytes: 0,
             // The remaining third of the limit is for scratch space or cached keys.
             limit: limit / 3 * 2,
@@ -37,7 +41,8 @@ impl<'a, T: Data> Sorter<'a, T> {
         }
     }
 
-    pub(crate) fn add(&mut self, batch: Vec<T>) -> Result<(), Halt> {
+    pub(crate) fn add(&mut self, mut batch: Vec<T>) -> Result<(), Halt> {
+        compact_all(&mut batch, &mut self.arena);
         self.bytes += total_size(&batch);
         append(&mut self.buffer, batch);
         if self.bytes > self.limit {
@@ -76,7 +81,7 @@ impl<'a, T: Data> Sorter<'a, T> {
 ///
 /// Returns `false` and outputs nothing if the piece is not encoded, is damaged, or exceeds the
 /// memory budget.
-pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
+pub(crate) fn sort_encoded<T: Row, K: SortKey>(
     reader: &PieceReader<'_, T>,
     piece: usize,
     key: impl Fn(&T) -> Cow<'_, K>,
@@ -98,19 +103,19 @@ pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
         0,
     );
     for chunk in &chunks {
-        let Some((count, mut rest)) = check(chunk).ok().filter(|_| has_positional_encoding(chunk))
-        else {
+        let Ok(block) = check(chunk) else {
             return Ok(false);
         };
-        for _ in 0..count {
-            let row = rest;
-            let (Ok(value), true) = (take_positional(&mut rest), bytes <= limit) else {
+        let mut input = Decoder::new(block.payload);
+        for _ in 0..block.count {
+            let row = input.rest;
+            let Some(value) = T::decode(&mut input).filter(|_| bytes <= limit) else {
                 return Ok(false);
             };
             let key = key(&value).into_owned();
             bytes += deep_size(&key) + ROW_OVERHEAD;
             keys.push(Cow::Owned(key));
-            rows.push(&row[..row.len() - rest.len()]);
+            rows.push(&row[..row.len() - input.rest.len()]);
         }
     }
     task.count_records(rows.len())?;
@@ -123,8 +128,8 @@ pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
         black_box(group.clone().fold(0, |all, row| {
             all ^ row.first().unwrap_or(&0) ^ row.last().unwrap_or(&0)
         }));
-        for mut row in group {
-            out.push(take_positional(&mut row).or(Err(BlockError::Payload { count }))?)?;
+        for row in group {
+            out.push(T::decode(&mut Decoder::new(row)).ok_or(BlockError::Payload { count })?)?;
         }
     }
     out.flush()?;
@@ -135,13 +140,16 @@ pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
 /// order, and scratch space.
 const ROW_OVERHEAD: usize = 48;
 
+/// Larger elements are sorted by their indexes, and then moved once.
+pub(crate) const MOVED_BYTES_MAX: usize = 32;
+
 /// A stable sort. Keys with heap data are computed once, since each call of `key` may allocate.
-pub(crate) fn sort_by_key<T, K: Key + Ord>(
+pub(crate) fn sort_by_key<T, K: SortKey>(
     values: &mut [T],
     key: impl Fn(&T) -> Cow<'_, K>,
     direction: Order,
 ) {
-    if const { needs_drop::<K>() } {
+    if has_heap::<K>() || size_of::<T>() > MOVED_BYTES_MAX {
         let order = sorted_order(&Vec::from_iter(values.iter().map(key)), direction);
         permute(values, order);
     } else {
@@ -150,7 +158,7 @@ pub(crate) fn sort_by_key<T, K: Key + Ord>(
         if direction == Order::Descending {
             values.reverse();
         }
-        values.sort_by(|a, b| key(a).cmp(&key(b)));
+        values.sort_by(|a, b| key(a).compare(&key(b)));
         if direction == Order::Descending {
             values.reverse();
         }
@@ -158,24 +166,24 @@ pub(crate) fn sort_by_key<T, K: Key + Ord>(
 }
 
 /// Stably sorts the indexes of `keys`, and returns them as `(abbreviated key, index)` pairs.
-fn sorted_order<K: Key + Ord>(keys: &[Cow<'_, K>], direction: Order) -> Vec<(u64, usize)> {
-    let mut order: Vec<(u64, usize)> = (0..keys.len()).map(|index| (0, index)).collect();
-    if let Some(abbreviator) = Abbreviator::new(keys.iter().map(|key| &**key)) {
-        let inverted = if direction == Order::Descending {
-            u64::MAX
-        } else {
-            0
-        };
-        for (entry, key) in order.iter_mut().zip(keys) {
-            entry.0 = abbreviator.abbreviate(&**key) ^ inverted;
-        }
-        sort_abbreviations(&mut order);
-    }
-    for ties in order.chunk_by_mut(|a, b| a.0 == b.0) {
+fn sorted_order<K: SortKey>(keys: &[Cow<'_, K>], direction: Order) -> Vec<(u64, usize)> {
+    let prefix = common_prefix(keys.iter().map(|key| &**key));
+    let inverted = if direction == Order::Descending {
+        u64::MAX
+    } else {
+        0
+    };
+    let abbreviations = keys.iter().map(|key| key.abbreviate(&prefix) ^ inverted);
+    let mut order = Vec::from_iter(abbreviations.zip(0..));
+    sort_abbreviations(&mut order);
+    for ties in order
+        .chunk_by_mut(|a, b| a.0 == b.0)
+        .filter(|ties| ties.len() > 1)
+    {
         if ties.len() < 64 {
             prefetch(ties.iter().skip(1).map(|entry| &*keys[entry.1]));
         }
-        ties.sort_by(|a, b| direction.apply(keys[a.1].cmp(&keys[b.1])));
+        ties.sort_by(|a, b| direction.apply(keys[a.1].compare(&keys[b.1])));
     }
     order
 }

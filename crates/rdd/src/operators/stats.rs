@@ -2,15 +2,15 @@
 //! elements.
 
 use num_traits::{CheckedAdd, Zero};
-use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use crate::data::{Data, Key, key_hash};
+use crate::Row;
+use crate::data::{Key, key_hash};
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
 
 /// Count, mean, variance, minimum and maximum of a set of numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Row)]
 pub struct Stats {
     /// The number of values.
     pub count: u64,
@@ -86,7 +86,7 @@ impl Stats {
     }
 }
 
-impl<T: Data + Into<f64>> Rdd<T> {
+impl<T: Row + Into<f64>> Rdd<T> {
     /// Returns count, mean, variance and extremes.
     ///
     /// # Errors
@@ -156,9 +156,8 @@ impl<T: Data + Into<f64>> Rdd<T> {
             "bounds ascend"
         );
         let bounds = self.context.send(bounds.to_vec());
-        let _exemption = self.context.closure_checks().exempt(true);
         let last = bounds.len() - 2;
-        self.aggregate(
+        self.trusting().aggregate(
             vec![0; bounds.len() - 1],
             move |counts: &mut Vec<u64>, value| {
                 let value: f64 = value.into();
@@ -172,7 +171,7 @@ impl<T: Data + Into<f64>> Rdd<T> {
     }
 }
 
-impl<T: Data + CheckedAdd + Zero> Rdd<T> {
+impl<T: Row + CheckedAdd + Zero> Rdd<T> {
     /// Returns the sum of integers or decimals in their own type, or `None` if the sum or a partial
     /// sum overflows.
     ///

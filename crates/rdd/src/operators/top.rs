@@ -3,21 +3,22 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::data::Data;
+use rdd_types::TextArena;
+
 use crate::plan::job::JobError;
 use crate::plan::partitioner::Order;
 use crate::plan::rdd::Rdd;
+use crate::row::compact_all;
+use crate::{Row, SortKey};
 
-type Comparator<T> = Arc<dyn Fn(&T, &T) -> Ordering + Send + Sync>;
-
-impl<T: Data + Ord> Rdd<T> {
+impl<T: SortKey> Rdd<T> {
     /// Returns the greatest element.
     ///
     /// # Errors
     ///
     /// [`JobError`] if the job fails.
     pub fn max(&self) -> Result<Option<T>, JobError> {
-        self.reduce(Ord::max)
+        self.reduce(|a, b| std::cmp::max_by(a, b, T::compare))
     }
 
     /// Returns the smallest element.
@@ -26,7 +27,7 @@ impl<T: Data + Ord> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn min(&self) -> Result<Option<T>, JobError> {
-        self.reduce(Ord::min)
+        self.reduce(|a, b| std::cmp::min_by(a, b, T::compare))
     }
 
     /// Returns the `count` smallest elements, in ascending order.
@@ -35,7 +36,7 @@ impl<T: Data + Ord> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn take_ordered(&self, count: usize) -> Result<Vec<T>, JobError> {
-        self.take_smallest(count, Ord::cmp)
+        self.take_smallest(count, T::compare)
     }
 
     /// Returns the `count` greatest elements, greatest first.
@@ -44,11 +45,11 @@ impl<T: Data + Ord> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn top(&self, count: usize) -> Result<Vec<T>, JobError> {
-        self.take_smallest(count, |a, b| b.cmp(a))
+        self.take_smallest(count, |a, b| b.compare(a))
     }
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Returns the `count` greatest elements according to `compare`, greatest first. Equal elements
     /// keep their order.
     ///
@@ -68,7 +69,7 @@ impl<T: Data> Rdd<T> {
         count: usize,
         compare: impl Fn(&T, &T) -> Ordering + Send + Sync + 'static,
     ) -> Result<Vec<T>, JobError> {
-        let compare = self.context.checked_compare(compare);
+        self.admit(&compare);
         self.take_smallest(count, move |a, b| compare(b, a))
     }
 
@@ -101,18 +102,27 @@ impl<T: Data> Rdd<T> {
     /// Returns the first `count` elements of [`Self::sorted_by`] in one partition, like SQL's
     /// `ORDER BY` with `LIMIT`. This call runs no job. Twice `count` elements must fit in memory.
     #[track_caller]
-    pub fn sorted_limit<K: Data + Ord>(
+    pub fn sorted_limit<K: SortKey>(
         &self,
         count: usize,
         order: Order,
         key: impl Fn(&T) -> K + Send + Sync + 'static,
     ) -> Self {
         let (count, order) = self.context.send((count, order));
-        let key = self.context.checked_by_ref(key);
-        let compare: Comparator<T> = Arc::new(move |a, b| order.apply(key(a).cmp(&key(b))));
-        self.smallest_of_partitions(count, compare.clone())
-            .gather()
-            .smallest_of_partitions(count, compare)
+        self.admit(&key);
+        let key = Arc::new(key);
+        let select = move |input: &Self| {
+            let key = key.clone();
+            let for_bound = key.clone();
+            let for_rows = key.clone();
+            input.smallest_of_partitions(
+                count,
+                move |a, b| order.apply(key(a).compare(&key(b))),
+                move |worst| for_bound(worst),
+                move |row, bound| order.apply(for_rows(row).compare(bound)).is_lt(),
+            )
+        };
+        select(&select(self).gather())
     }
 
     /// Returns the `count` smallest elements according to `compare`.
@@ -121,38 +131,62 @@ impl<T: Data> Rdd<T> {
         count: usize,
         compare: impl Fn(&T, &T) -> Ordering + Send + Sync + 'static,
     ) -> Result<Vec<T>, JobError> {
-        let checks = self.context.closure_checks();
-        checks.record_code(std::any::type_name_of_val(&compare));
-        let (count, compare): (_, Comparator<T>) = (self.context.send(count), Arc::new(compare));
-        let candidates = self.smallest_of_partitions(count, compare.clone());
+        self.context.record_code(&compare);
+        let count = self.context.send(count);
+        let compare = Arc::new(compare);
+        let for_sorts = compare.clone();
+        let for_rows = compare.clone();
+        let candidates = self.smallest_of_partitions(
+            count,
+            move |a, b| for_sorts(a, b),
+            T::clone,
+            move |row, worst| for_rows(row, worst).is_lt(),
+        );
         let mut all = candidates.collect()?;
-        keep_smallest(&mut all, count, &compare);
+        keep_smallest(&mut all, count, &*compare);
         Ok(all)
     }
 
-    fn smallest_of_partitions(&self, count: usize, compare: Comparator<T>) -> Self {
+    /// `bound_of` gets the last element that is still needed, and `is_before` tells which others
+    /// come before that.
+    fn smallest_of_partitions<B>(
+        &self,
+        count: usize,
+        compare: impl Fn(&T, &T) -> Ordering + Send + Sync + 'static,
+        bound_of: impl Fn(&T) -> B + Send + Sync + 'static,
+        is_before: impl Fn(&T, &B) -> bool + Send + Sync + 'static,
+    ) -> Self {
         let parent = self.clone();
         self.narrow("takeOrdered", None, move |p, task, sink| {
-            // `worst` is the index of the last element that survived a truncation.
-            let (mut all, mut worst) = (Vec::new(), None);
-            parent.partition_each(p, task, |value| {
-                if worst.is_none_or(|worst: usize| compare(&value, &all[worst]).is_lt()) {
-                    all.push(value);
-                }
-                // Growing to twice `count` amortizes the cost of sorting.
-                if all.len() / 2 >= count {
-                    keep_smallest(&mut all, count, &compare);
-                    worst = count.checked_sub(1);
-                }
-                Ok(())
-            })?;
+            let mut all = Vec::new();
+            let mut arena = TextArena::new();
+            let mut bound = None;
+            parent.partition_each(
+                p,
+                task,
+                #[inline(always)]
+                |mut value| {
+                    if bound.as_ref().is_none_or(|bound| is_before(&value, bound)) {
+                        std::hint::cold_path();
+                        value.compact(&mut arena);
+                        all.push(value);
+                        // Growing to twice `count` amortizes the cost of sorting.
+                        if all.len() / 2 >= count {
+                            keep_smallest(&mut all, count, &compare);
+                            bound = all.last().map(&bound_of);
+                        }
+                    }
+                    Ok(())
+                },
+            )?;
             keep_smallest(&mut all, count, &compare);
             sink(all)
         })
     }
 }
 
-fn keep_smallest<T>(all: &mut Vec<T>, count: usize, compare: &Comparator<T>) {
-    all.sort_by(|a, b| compare(a, b));
+fn keep_smallest<T: Row>(all: &mut Vec<T>, count: usize, compare: &dyn Fn(&T, &T) -> Ordering) {
+    all.sort_by(compare);
     all.truncate(count);
+    compact_all(all, &mut TextArena::new());
 }

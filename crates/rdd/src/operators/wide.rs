@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::data::{Data, Key};
+use crate::Row;
+use crate::data::Key;
 use crate::plan::job::JobError;
 use crate::plan::partitioner::{Partitioner, PartitionerId, SharedPartitioner};
 use crate::plan::rdd::Rdd;
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Distributes the elements evenly over `partitions` partitions, by position.
     pub fn repartition(&self, partitions: usize) -> Self {
         // Round-robin from a different start in each partition, so that short partitions do not all

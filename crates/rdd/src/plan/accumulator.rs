@@ -9,9 +9,9 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::data::Data;
+use crate::Row;
 use crate::plan::context::Context;
-use crate::storage::block::{BlockError, decode, encode, try_encode};
+use crate::storage::block::{BlockError, decode, encode};
 
 /// A shared variable that tasks add to and the driver reads: see [`Context::accumulator`].
 ///
@@ -54,11 +54,13 @@ impl Context {
     /// assert_eq!(longest.value(), "not");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn accumulator<T: Data>(
+    #[track_caller]
+    pub fn accumulator<T: Row>(
         &self,
         zero: T,
         merge: impl Fn(&mut T, T) + Send + Sync + 'static,
     ) -> Accumulator<T> {
+        self.admit(&merge);
         let mut registered = self.accumulators().0.lock();
         let total = Arc::new(AccumulatorState {
             number: registered.len(),
@@ -71,7 +73,7 @@ impl Context {
     }
 }
 
-impl<T: Data> Accumulator<T> {
+impl<T: Row> Accumulator<T> {
     /// Adds `amount` to the accumulator.
     ///
     /// Inside a task, the update takes effect after the task has succeeded. Elsewhere it takes
@@ -80,7 +82,8 @@ impl<T: Data> Accumulator<T> {
     /// Do not call this from a thread that a task has spawned. Return the amount to the task
     /// instead. An update from such a thread is counted again on every attempt, and in a worker
     /// process it fails the task.
-    pub fn add(&self, amount: T) {
+    pub fn add(&self, mut amount: T) {
+        amount.compact(&mut rdd_types::TextArena::new());
         TASK_UPDATES.with_borrow_mut(|task| match task {
             Some(counts) => counts.add(&self.0, amount),
             None => {
@@ -167,7 +170,7 @@ impl TaskUpdates {
         });
     }
 
-    fn add<T: Data>(&mut self, total: &Arc<AccumulatorState<T>>, amount: T) {
+    fn add<T: Row>(&mut self, total: &Arc<AccumulatorState<T>>, amount: T) {
         let updates = self.0.iter_mut().filter_map(|update| {
             let update: &mut dyn Any = &mut **update;
             update.downcast_mut::<Update<T>>()
@@ -279,7 +282,7 @@ trait AnyUpdate: Any + Send {
     fn encode(&self) -> EncodedUpdate;
 }
 
-impl<T: Data> AnyUpdate for Update<T> {
+impl<T: Row> AnyUpdate for Update<T> {
     fn apply(self: Box<Self>) {
         self.total.add(self.amount);
     }
@@ -294,11 +297,7 @@ impl<T: Data> AnyUpdate for Update<T> {
     }
 
     fn encode(&self) -> EncodedUpdate {
-        let bytes = try_encode(slice::from_ref(&self.amount));
-        (
-            self.total.number,
-            bytes.unwrap_or_else(|error| panic!("{error}")),
-        )
+        (self.total.number, encode(slice::from_ref(&self.amount)))
     }
 }
 
@@ -343,7 +342,7 @@ trait AnyAccumulator: Send + Sync {
     ) -> Result<(), BlockError>;
 }
 
-impl<T: Data> AnyAccumulator for AccumulatorState<T> {
+impl<T: Row> AnyAccumulator for AccumulatorState<T> {
     fn take_direct_update(&self) -> bool {
         self.has_direct_update.swap(false, Ordering::Relaxed)
     }

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::data::Data;
+use crate::Row;
 use crate::plan::context::{Context, ContextId};
 
 /// A read-only value shared by all tasks, created by [`Context::broadcast_value`]. It dereferences
@@ -13,8 +13,6 @@ pub struct Broadcast<T> {
     value: Arc<T>,
     /// The context that sent the value.
     pub(crate) sender: ContextId,
-    /// Whether the local copy iterates in the same order as the driver's copy.
-    pub(crate) is_exact: bool,
     /// Identifies a sent value in all processes.
     pub(crate) number: usize,
 }
@@ -35,13 +33,12 @@ impl Context {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[track_caller]
-    pub fn broadcast_value<T: Data>(&self, value: T) -> Broadcast<T> {
+    pub fn broadcast_value<T: Row>(&self, value: T) -> Broadcast<T> {
         static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(0);
-        let (value, is_exact) = self.send_capture(value);
+        let value = self.send(value);
         Broadcast {
             value: Arc::new(value),
             sender: self.id(),
-            is_exact,
             number: self.send_number::<Broadcast<T>>(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)),
         }
     }
@@ -52,7 +49,6 @@ impl<T> Clone for Broadcast<T> {
         Self {
             value: self.value.clone(),
             sender: self.sender,
-            is_exact: self.is_exact,
             number: self.number,
         }
     }

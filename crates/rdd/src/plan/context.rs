@@ -7,9 +7,10 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::data::{Data, RddId, ShuffleId};
+use crate::Row;
+use crate::data::{RddId, ShuffleId};
 use crate::plan::accumulator::Accumulators;
-use crate::plan::closure_check::ClosureChecks;
+use crate::plan::closures::Closures;
 use crate::plan::deep_drop::DeepDrop;
 use crate::plan::job::{Job, JobError};
 use crate::plan::lineage::{Dependency, Lineage, MapWork, Shuffle};
@@ -76,7 +77,7 @@ pub struct Context(Arc<Inner>);
 
 struct Inner {
     id: ContextId,
-    closure_checks: ClosureChecks,
+    closures: Closures,
     runner: Arc<dyn Runner>,
     replay_log: Option<Arc<dyn ReplayLog>>,
     accumulators: Accumulators,
@@ -142,7 +143,7 @@ impl Context {
         assert!(parallelism > 0, "a dataset has at least one partition");
         Self(Arc::new(Inner {
             id: ContextId(NEXT_CONTEXT_ID.fetch_add(1, Ordering::Relaxed)),
-            closure_checks: ClosureChecks::new(replay_log.as_deref()),
+            closures: Closures::default(),
             runner,
             replay_log,
             accumulators: Accumulators::default(),
@@ -164,7 +165,7 @@ impl Context {
     ///
     /// If `partitions` is 0.
     #[track_caller]
-    pub fn parallelize<T: Data>(
+    pub fn parallelize<T: Row>(
         &self,
         values: impl IntoIterator<Item = T>,
         partitions: usize,
@@ -194,12 +195,12 @@ impl Context {
     ///
     /// If `partitions` is 0.
     #[track_caller]
-    pub fn generate<T: Data, I: IntoIterator<Item = T>>(
+    pub fn generate<T: Row, I: IntoIterator<Item = T>>(
         &self,
         partitions: usize,
         make: impl Fn(usize) -> I + Send + Sync + 'static,
     ) -> Rdd<T> {
-        let make = self.checked_flat_map(make);
+        self.admit(&make);
         assert!(partitions > 0, "a dataset has at least one partition");
         self.rdd(
             "generate",
@@ -216,7 +217,7 @@ impl Context {
     /// # Panics
     ///
     /// If a dataset belongs to a different context.
-    pub fn union<T: Data>(&self, datasets: impl IntoIterator<Item = Rdd<T>>) -> Rdd<T> {
+    pub fn union<T: Row>(&self, datasets: impl IntoIterator<Item = Rdd<T>>) -> Rdd<T> {
         let (mut parents, mut dependencies, mut count) = (Vec::new(), Vec::new(), 0usize);
         let mut ends = Vec::new();
         for parent in datasets {
@@ -255,8 +256,8 @@ impl Context {
         self.0.rdds.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn closure_checks(&self) -> &ClosureChecks {
-        &self.0.closure_checks
+    pub(crate) fn closures(&self) -> &Closures {
+        &self.0.closures
     }
 
     pub(crate) fn runner(&self) -> &Arc<dyn Runner> {
@@ -271,7 +272,7 @@ impl Context {
         &self.0.accumulators
     }
 
-    pub(crate) fn rdd<T: Data>(
+    pub(crate) fn rdd<T: Row>(
         &self,
         operator: &'static str,
         partitions: usize,
@@ -293,7 +294,7 @@ impl Context {
 
     /// Like [`Self::rdd`], but for elements that are already stored. They are cloned only if the
     /// next operator needs to own them.
-    pub(crate) fn stored_rdd<T: Data>(
+    pub(crate) fn stored_rdd<T: Row>(
         &self,
         operator: &'static str,
         partitions: usize,
@@ -318,7 +319,7 @@ impl Context {
     }
 
     /// Like [`Self::rdd`], for an operator that can also pass its elements one by one.
-    pub(crate) fn unbatched_rdd<T: Data>(
+    pub(crate) fn unbatched_rdd<T: Row>(
         &self,
         operator: &'static str,
         partitions: usize,
@@ -338,7 +339,7 @@ impl Context {
             partitioner,
             move |p, task, sink| compute.get()(p, task, Target::Batches(sink)),
         );
-        if const { std::mem::needs_drop::<T>() } {
+        if T::ALLOCATES {
             rdd.compute_each = Some(Arc::new(move |p, task, sink| {
                 shared.get()(p, task, Target::Elements(sink))
             }));
@@ -347,7 +348,7 @@ impl Context {
     }
 
     /// The part of [`Self::rdd`] that is compiled once per element type instead of per closure.
-    fn boxed_rdd<T: Data>(
+    fn boxed_rdd<T: Row>(
         &self,
         operator: &'static str,
         partitions: usize,
@@ -359,6 +360,7 @@ impl Context {
         let lineage = Arc::new(Lineage {
             stack_bytes: stack_bytes(&dependencies, size_of::<T>()),
             read_persisted: OnceLock::new(),
+            verdict: OnceLock::new(),
             id: RddId(self.0.rdds.fetch_add(1, Ordering::Relaxed)),
             operator,
             element: type_name::<T>(),
@@ -375,6 +377,8 @@ impl Context {
             compute: Arc::new(move |p, task, sink| compute.get()(p, task, sink)),
             compute_ref: None,
             compute_each: None,
+            unpartitioned: None,
+            trusts_closures: false,
         }
     }
 

@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Scope, ScopedJoinHandle};
 
-use crate::data::{Data, RddId, ShuffleId};
+use crate::Row;
+use crate::data::{RddId, ShuffleId};
 use crate::plan::accumulator::{TaskUpdates, capture_updates};
-use crate::plan::closure_check::ClosureChecks;
 use crate::plan::context::{Context, ContextId};
 use crate::plan::lineage::{Dependency, Lineage, Shuffle};
 use crate::plan::persisted_updates::PersistedUpdates;
@@ -59,7 +59,9 @@ impl std::fmt::Debug for Job {
 }
 
 /// Why a job failed.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, crate::Row, thiserror::Error,
+)]
 pub enum JobError {
     /// A task reached the maximum number of failures.
     #[error("stage {stage} ({name}), partition {partition}, attempt {attempt}: {message}")]
@@ -115,12 +117,30 @@ pub enum JobError {
         /// The executor's error message.
         message: String,
     },
+    /// Tasks run in other processes, and the program has passed a closure that captures a value.
+    #[error(
+        "the closure at {location} captures a value or is a function pointer, which would be \
+         another in each worker process: pass values by Rdd::with, as in \
+         rdd.with(&limit).filter(|limit, row| ..)"
+    )]
+    Capture {
+        /// The file, line and column of the operator's call.
+        location: String,
+    },
+    /// All tasks have succeeded, but the input has too many bad rows.
+    #[error("{name}: {message}")]
+    Input {
+        /// The name of the operator that reads the input.
+        name: String,
+        /// What is wrong with it.
+        message: String,
+    },
 }
 
 impl Job {
     /// Creates a job that calls `result` for each partition of `rdd`.
     #[track_caller]
-    pub(crate) fn new<T: Data>(rdd: &Rdd<T>, result: Box<ResultWork>) -> Self {
+    pub(crate) fn new<T: Row>(rdd: &Rdd<T>, result: Box<ResultWork>) -> Self {
         Self::of_lineage(rdd.lineage(), rdd.context(), result)
     }
 
@@ -182,8 +202,9 @@ impl Job {
         self.argument.as_deref()
     }
 
-    pub(crate) fn with_result_type<U>(mut self) -> Self {
-        std::any::type_name::<U>().clone_into(&mut self.action);
+    /// Names the closure of the action. Its type is the same in all processes of one binary.
+    pub(crate) fn with_action(mut self, closure: std::any::TypeId) -> Self {
+        self.action = format!("{closure:?}");
         self
     }
 
@@ -257,7 +278,11 @@ impl Job {
     pub fn reads_own_partition(&self, stage: StageId) -> bool {
         let stage = &self.stages[stage.0];
         let datasets = datasets_of_stage(self.last_dataset(stage));
-        datasets.iter().all(|rdd| rdd.partitions == stage.tasks)
+        let mut dependencies = datasets.iter().flat_map(|rdd| &rdd.dependencies);
+        let has_other_blocks = dependencies.any(
+            |dependency| matches!(dependency, Dependency::Wide(it) if it.reduces != stage.tasks),
+        );
+        datasets.iter().all(|rdd| rdd.partitions == stage.tasks) && !has_other_blocks
     }
 
     fn last_dataset<'a>(&'a self, stage: &'a Stage) -> &'a Arc<Lineage> {
@@ -419,10 +444,6 @@ impl Job {
         self.context.shows_progress()
     }
 
-    pub(crate) fn lineage(&self) -> &Arc<Lineage> {
-        &self.last
-    }
-
     /// Returns the datasets that a task of this stage computes, parents first.
     pub(crate) fn datasets(&self, stage: StageId) -> Vec<&Lineage> {
         datasets_of_stage(self.last_dataset(&self.stages[stage.0]))
@@ -438,7 +459,15 @@ impl Job {
     /// Runs this job on the executor of its context.
     pub(crate) fn submit(&self) -> Result<Vec<Block>, JobError> {
         let outputs = self.context.runner().run(self);
-        outputs.inspect_err(|_| self.end_earlier_run())
+        let outputs = outputs.inspect_err(|_| self.end_earlier_run())?;
+        for rdd in self.last.ancestry() {
+            let verdict = rdd.verdict.get().map(|judge| self.context.on_driver(judge));
+            if let Some(message) = verdict.flatten() {
+                let name = rdd.label();
+                return Err(JobError::Input { name, message });
+            }
+        }
+        Ok(outputs)
     }
 
     /// Counts what an earlier run of this job has persisted, so that a rerun neither misses nor
@@ -470,8 +499,8 @@ impl Job {
         self.context.accumulators().take_direct_updates()
     }
 
-    pub(crate) fn closure_checks(&self) -> &ClosureChecks {
-        self.context.closure_checks()
+    pub(crate) fn closures(&self) -> &crate::plan::closures::Closures {
+        self.context.closures()
     }
 
     pub(crate) fn replay_log(&self) -> Option<&dyn crate::plan::replay::ReplayLog> {
@@ -496,7 +525,7 @@ fn parent_shuffles(last: &Arc<Lineage>) -> Vec<ShuffleId> {
 }
 
 /// Returns `last` and the ancestors that are computed in the same task.
-fn datasets_of_stage(last: &Lineage) -> Vec<&Lineage> {
+pub(crate) fn datasets_of_stage(last: &Lineage) -> Vec<&Lineage> {
     let mut found = BTreeMap::new();
     let mut stack = vec![last];
     while let Some(rdd) = stack.pop() {

@@ -30,9 +30,14 @@ pub struct Lineage {
     /// The function that reads persisted partitions. It is set by `persist`, so that the block
     /// encoding code is instantiated only for element types that need it.
     pub(crate) read_persisted: OnceLock<Box<dyn Any + Send + Sync>>,
+    /// Judges what the tasks have reported about this dataset, before a job's result counts.
+    pub(crate) verdict: OnceLock<Verdict>,
     /// An upper bound on the stack size that a task's operators need to compute this dataset.
     pub(crate) stack_bytes: usize,
 }
+
+/// Returns why a job must fail although its tasks have succeeded.
+pub(crate) type Verdict = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
 impl Drop for Lineage {
     fn drop(&mut self) {

@@ -4,11 +4,11 @@ use std::any::type_name;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use crate::data::{Data, Key, hash_to_bucket, key_hash};
+use crate::data::{Key, hash_to_bucket, key_hash};
 use crate::storage::block::encode;
+use crate::{Row, SortKey};
 
 /// Assigns keys to partitions.
 ///
@@ -113,7 +113,7 @@ impl<K: Key> Partitioner<K> for HashPartitioner {
 }
 
 /// The direction of a sort. To mix directions, wrap parts of a key in [`std::cmp::Reverse`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Row)]
 pub enum Order {
     /// The smallest key comes first.
     Ascending,
@@ -139,11 +139,11 @@ pub struct RangePartitioner<K> {
     order: Order,
 }
 
-impl<K: Data + Ord> RangePartitioner<K> {
+impl<K: SortKey> RangePartitioner<K> {
     /// Creates a partitioner from `bounds`, after sorting and deduplicating them.
     pub fn with_bounds(mut bounds: Vec<K>, order: Order) -> Self {
-        bounds.sort();
-        bounds.dedup();
+        bounds.sort_by(K::compare);
+        bounds.dedup_by(|a, b| a.compare(b).is_eq());
         Self { bounds, order }
     }
 
@@ -169,7 +169,7 @@ impl<K: Data + Ord> RangePartitioner<K> {
         order: Order,
     ) -> Self {
         assert!(partitions > 0, "a dataset has at least one partition");
-        sample.sort_by(|(a, _), (b, _)| a.cmp(b));
+        sample.sort_by(|(a, _), (b, _)| a.compare(b));
         Self::of_sorted_sample(&sample, partitions, order)
     }
 
@@ -184,7 +184,10 @@ impl<K: Data + Ord> RangePartitioner<K> {
             while quantile < partitions
                 && before * partitions as u128 > total_weight * quantile as u128
             {
-                if bounds.last().is_none_or(|last| last < key) {
+                if bounds
+                    .last()
+                    .is_none_or(|last: &K| last.compare(key).is_lt())
+                {
                     bounds.push(key.clone());
                 }
                 quantile += 1;
@@ -194,13 +197,15 @@ impl<K: Data + Ord> RangePartitioner<K> {
     }
 }
 
-impl<K: Data + Ord> Partitioner<K> for RangePartitioner<K> {
+impl<K: SortKey> Partitioner<K> for RangePartitioner<K> {
     fn partitions(&self) -> usize {
         self.bounds.len() + 1
     }
 
     fn partition(&self, key: &K) -> usize {
-        let ascending = self.bounds.partition_point(|bound| bound < key);
+        let ascending = self
+            .bounds
+            .partition_point(|bound| bound.compare(key).is_lt());
         if self.order == Order::Descending {
             self.bounds.len() - ascending
         } else {

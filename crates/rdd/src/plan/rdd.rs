@@ -1,13 +1,17 @@
 //! `Rdd<T>`: a lazy dataset, and how its partitions are computed.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 
-use crate::data::Data;
+use rdd_types::TextArena;
+
+use crate::Row;
 use crate::plan::context::Context;
+use crate::plan::deep_drop::DeepDrop;
 use crate::plan::lineage::{Dependency, Lineage};
 use crate::plan::partitioner::PartitionerId;
 use crate::plan::persisted_updates::{record_read, record_updates};
+use crate::row::compact_all;
 use crate::storage::batch::{CowSink, ElementSink, Reader, Sink};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
@@ -43,6 +47,23 @@ pub struct Rdd<T> {
     pub(crate) compute_ref: Option<Arc<ComputeRefFn<T>>>,
     /// Set if elements can be passed one by one. See [`Self::unbatched`].
     pub(crate) compute_each: Option<Arc<ComputeEachFn<T>>>,
+    /// Set if the same elements are cheaper in other partitions. See [`Self::unpartitioned`].
+    pub(crate) unpartitioned: Option<Arc<dyn Alternative<T>>>,
+    /// See [`Self::trusting`].
+    pub(crate) trusts_closures: bool,
+}
+
+/// A dataset that is built when it is first needed.
+pub(crate) trait Alternative<T>: Send + Sync {
+    fn dataset(&self) -> &Rdd<T>;
+}
+
+impl<T: Row, F: FnOnce() -> Rdd<T> + Send + 'static> Alternative<T>
+    for DeepDrop<LazyLock<Rdd<T>, F>>
+{
+    fn dataset(&self) -> &Rdd<T> {
+        self.get()
+    }
 }
 
 pub(crate) type ComputeFn<T> =
@@ -61,6 +82,8 @@ impl<T> Clone for Rdd<T> {
             compute: self.compute.clone(),
             compute_ref: self.compute_ref.clone(),
             compute_each: self.compute_each.clone(),
+            unpartitioned: self.unpartitioned.clone(),
+            trusts_closures: self.trusts_closures,
         }
     }
 }
@@ -71,7 +94,7 @@ impl<T> std::fmt::Debug for Rdd<T> {
     }
 }
 
-impl<T: Data> Rdd<T> {
+impl<T: Row> Rdd<T> {
     /// Returns the dataset's lineage.
     pub fn lineage(&self) -> &Arc<Lineage> {
         &self.lineage
@@ -180,7 +203,7 @@ impl<T: Data> Rdd<T> {
 
     /// Returns a function that computes a partition element by element, if there is one.
     ///
-    /// This is for elements that own heap data. If each is dropped before the next is built, its
+    /// This is for elements that allocate. If each is dropped before the next is built, its
     /// allocations come from the allocator's per-thread cache, which a batch overflows.
     pub(crate) fn unbatched(&self) -> Option<&ComputeEachFn<T>> {
         self.compute_each
@@ -195,7 +218,7 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         mut f: impl FnMut(T) -> Result<(), Halt>,
     ) -> Result<(), Halt> {
-        if const { std::mem::needs_drop::<T>() }
+        if T::ALLOCATES
             && let Some(compute) = self.unbatched()
         {
             return compute(partition, task, &mut f);
@@ -265,15 +288,48 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
     ) -> Result<Vec<T>, Halt> {
         let mut all = Vec::new();
-        self.partition(partition, task, &mut |batch| {
+        let mut arena = TextArena::new();
+        self.partition(partition, task, &mut |mut batch| {
+            compact_all(&mut batch, &mut arena);
             append(&mut all, batch);
             Ok(())
         })?;
         Ok(all)
     }
 
+    /// Returns the dataset for an operator that does not use the partitioner. It has the same
+    /// elements and as many partitions.
+    pub(crate) fn unpartitioned(&self) -> &Self {
+        match &self.unpartitioned {
+            Some(other) if self.lineage.level() == StorageLevel::None => other.dataset(),
+            _ => self,
+        }
+    }
+
+    /// Sets what [`Self::unpartitioned`] returns. `build` runs when that is first needed.
+    pub(crate) fn or_unpartitioned(
+        mut self,
+        build: impl FnOnce() -> Self + Send + 'static,
+    ) -> Self {
+        self.unpartitioned = Some(Arc::new(DeepDrop::new(LazyLock::new(build))));
+        self
+    }
+
+    /// Applies an operator that keeps the partitioner, to this dataset and to its alternative.
+    pub(crate) fn with_alternative<U: Row>(
+        &self,
+        operator: impl Fn(&Self) -> Rdd<U> + Send + 'static,
+    ) -> Rdd<U> {
+        let result = operator(self);
+        if self.unpartitioned.is_none() {
+            return result;
+        }
+        let parent = self.clone();
+        result.or_unpartitioned(move || operator(parent.unpartitioned()))
+    }
+
     /// Creates a dataset that is computed from this one, partition by partition.
-    pub(crate) fn narrow<U: Data>(
+    pub(crate) fn narrow<U: Row>(
         &self,
         operator: &'static str,
         partitioner: Option<PartitionerId>,

@@ -3,17 +3,15 @@
 
 use std::any::type_name;
 use std::cell::{LazyCell, RefCell};
-use std::io;
 use std::panic::Location;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use twox_hash::XxHash3_64;
 
-use crate::data::Data;
+use crate::Row;
 use crate::plan::context::Context;
 use crate::plan::job::Job;
-use crate::storage::block::{decode, try_encode};
+use crate::storage::block::{decode, encode};
 
 /// Identifies the call that sent a value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -29,18 +27,11 @@ pub(crate) type DriverValue = (ValueSite, ByteBuf);
 
 /// The sequence of values that the driver records and its workers replay.
 pub(crate) trait ReplayLog: Send + Sync {
-    fn is_worker(&self) -> bool;
-
     /// Records or replays one value.
     ///
-    /// The driver records the result of `make` and returns `None`. If that fails, the next action
-    /// reports the error. A worker returns the recorded bytes, or `None` if the driver made no
-    /// matching call.
-    fn step(
-        &self,
-        site: ValueSite,
-        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
-    ) -> Option<Vec<u8>>;
+    /// The driver records the result of `make` and returns `None`. A worker returns the recorded
+    /// bytes, or `None` if the driver made no matching call.
+    fn step(&self, site: ValueSite, make: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>>;
 
     /// In a cluster's worker, runs the tasks of [`Context::drive`] until the driver has left it.
     /// `build` makes a job from its encoded argument, or returns `None` if that is invalid.
@@ -51,8 +42,8 @@ pub(crate) trait ReplayLog: Send + Sync {
         not(feature = "processes"),
         expect(dead_code, reason = "a cluster stores them")
     )]
-    fn values(&self) -> io::Result<Vec<DriverValue>> {
-        Ok(Vec::new())
+    fn values(&self) -> Vec<DriverValue> {
+        Vec::new()
     }
 }
 
@@ -67,9 +58,9 @@ impl Context {
     /// files, for input that only the driver has, and for values that decide which datasets the
     /// program builds. `f` must not use the context.
     #[track_caller]
-    pub fn on_driver<T: Data>(&self, f: impl FnOnce() -> T) -> T {
+    pub fn on_driver<T: Row>(&self, f: impl FnOnce() -> T) -> T {
         let values = LazyCell::new(|| RefCell::new(vec![f()]));
-        match self.replay(type_name::<T>(), &mut || try_encode(&values.borrow())) {
+        match self.replay(type_name::<T>(), &mut || encode(&values.borrow())) {
             Some(bytes) => decode(&bytes).expect(DECODE_PANIC_MESSAGE).remove(0),
             None => values.take().remove(0),
         }
@@ -77,42 +68,21 @@ impl Context {
 
     /// Returns the driver's value in every process.
     #[track_caller]
-    pub(crate) fn send<T: Data>(&self, value: T) -> T {
+    pub(crate) fn send<T: Row>(&self, value: T) -> T {
         self.send_all(vec![value]).remove(0)
     }
 
     /// Like [`Self::send`], for several values.
     #[track_caller]
-    pub(crate) fn send_all<T: Data>(&self, own: Vec<T>) -> Vec<T> {
-        match self.replay(type_name::<T>(), &mut || try_encode(&own)) {
-            Some(bytes) if try_encode(&own).ok().as_ref() != Some(&bytes) => {
-                decode(&bytes).expect(DECODE_PANIC_MESSAGE)
-            }
-            // Prefer the local values if they encode equally, because they still have their
-            // `#[serde(skip)]` fields.
-            _ => own,
-        }
-    }
-
-    /// Like [`Self::send`], but also returns whether the value iterates in the same order as in the
-    /// driver. A `HashMap` usually does not.
-    #[track_caller]
-    pub(crate) fn send_capture<T: Data>(&self, value: T) -> (T, bool) {
-        let value = self.send(value);
-        // Hash the postcard encoding, because the block encoding hides the iteration order of hash
-        // tables.
-        let order = || Some(XxHash3_64::oneshot(&postcard::to_vec(&value).ok()?));
-        let is_exact = match self.replay("the order of a value", &mut || try_encode(&[order()])) {
-            Some(bytes) => order().is_some_and(|order| decode(&bytes) == Ok(vec![Some(order)])),
-            None => !self.replay_log().is_some_and(ReplayLog::is_worker),
-        };
-        (value, is_exact)
+    pub(crate) fn send_all<T: Row>(&self, own: Vec<T>) -> Vec<T> {
+        let sent = self.replay(type_name::<T>(), &mut || encode(&own));
+        sent.map_or(own, |bytes| decode(&bytes).expect(DECODE_PANIC_MESSAGE))
     }
 
     /// Returns the driver's number for a broadcast or accumulator of type `H`.
     #[track_caller]
     pub(crate) fn send_number<H>(&self, own: usize) -> usize {
-        let sent = self.replay(type_name::<H>(), &mut || try_encode(&[own]));
+        let sent = self.replay(type_name::<H>(), &mut || encode(&[own]));
         sent.map_or(own, |bytes| decode(&bytes).expect(DECODE_PANIC_MESSAGE)[0])
     }
 
@@ -128,11 +98,7 @@ impl Context {
     }
 
     #[track_caller]
-    fn replay(
-        &self,
-        type_name: &str,
-        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
-    ) -> Option<Vec<u8>> {
+    fn replay(&self, type_name: &str, make: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>> {
         let log = self.replay_log()?;
         let site = ValueSite {
             datasets: self.dataset_count(),

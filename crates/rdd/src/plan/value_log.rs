@@ -1,33 +1,22 @@
 //! The log of driver values that each worker process receives at startup.
 
-use std::io;
-
 use parking_lot::Mutex;
 
 use crate::plan::replay::{DriverValue, ReplayLog, ValueSite};
 
 /// The driver's side of the log, which records values.
 #[derive(Default)]
-pub(crate) struct RecordedValues(Mutex<Vec<Result<DriverValue, String>>>);
+pub(crate) struct RecordedValues(Mutex<Vec<DriverValue>>);
 
 impl ReplayLog for RecordedValues {
-    fn is_worker(&self) -> bool {
-        false
-    }
-
-    fn step(
-        &self,
-        site: ValueSite,
-        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
-    ) -> Option<Vec<u8>> {
-        let value = make().map(|bytes| (site, bytes.into()));
-        self.0.lock().push(value.map_err(|error| error.to_string()));
+    fn step(&self, site: ValueSite, make: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>> {
+        let bytes = make();
+        self.0.lock().push((site, bytes.into()));
         None
     }
 
-    fn values(&self) -> io::Result<Vec<DriverValue>> {
-        let values: Result<_, _> = self.0.lock().iter().cloned().collect();
-        values.map_err(io::Error::other)
+    fn values(&self) -> Vec<DriverValue> {
+        self.0.lock().clone()
     }
 }
 
@@ -35,13 +24,9 @@ impl ReplayLog for RecordedValues {
 pub(crate) struct ReceivedValues(pub(crate) Mutex<Vec<DriverValue>>);
 
 impl ReplayLog for ReceivedValues {
-    fn is_worker(&self) -> bool {
-        true
-    }
-
     /// Finds the driver's value by dataset count and type. The source location only breaks ties,
     /// because the worker may build the lineage with separate code.
-    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>> {
         let mut values = self.0.lock();
         let (index, _) = (values.iter().map(|(other, _)| other).enumerate())
             .filter(|(_, other)| {

@@ -1,144 +1,135 @@
-//! The rows of the standard library. A container uses the exact encoding of its elements.
+//! Other types of the standard library as rows. Each is stored like a derived copy of itself, with
+//! the names that serde gives it.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::hash::Hash;
+use std::ops::{Range, RangeInclusive};
+use std::time::{Duration, SystemTime};
 
-use serde::de::Error;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use rdd_types::TextArena;
 
-use super::{Decode, Encode, Row};
-use crate::data::Data;
+use crate::Row;
+use crate::row::access::{Sink, Source};
+use crate::row::encoding::Decoder;
+use crate::row::schema::{Enclosing, Schema};
+use crate::row::value::{self, RowError};
 
-macro_rules! restored_by_serde {
-    ($($type:ty),*) => {$(
-        impl Row for $type {}
+macro_rules! stored_as {
+    ($([$($parameter:ident),*] $type:ty: $copy:ty, $to_copy:expr, $from_copy:expr;)*) => {$(
+        impl<$($parameter: Row),*> Row for $type {
+            const ALLOCATES: bool = <$copy>::ALLOCATES;
+            const SHARES_TEXT: bool = <$copy>::SHARES_TEXT;
+
+            fn describe(enclosing: &mut Enclosing) -> Schema {
+                <$copy>::describe(enclosing)
+            }
+
+            fn encode(&self, out: &mut Vec<u8>) {
+                <$copy>::encode(&$to_copy(self.clone()), out);
+            }
+
+            fn decode(input: &mut Decoder<'_>) -> Option<Self> {
+                <$copy>::decode(input).and_then($from_copy)
+            }
+
+            fn heap_bytes(&self) -> usize {
+                match crate::row::has_heap::<Self>() {
+                    true => <$copy>::heap_bytes(&$to_copy(self.clone())),
+                    false => 0,
+                }
+            }
+
+            fn compact(&mut self, arena: &mut TextArena) {
+                if Self::SHARES_TEXT {
+                    let mut copy: $copy = $to_copy(self.clone());
+                    copy.compact(arena);
+                    *self = $from_copy(copy).expect("the value is the same");
+                }
+            }
+
+            fn read<S: Source>(source: &mut S) -> value::Result<Self> {
+                let invalid = || RowError::value(concat!("there is no such ", stringify!($type)));
+                $from_copy(<$copy>::read(source)?).ok_or_else(invalid)
+            }
+
+            fn write<S: Sink>(&self, sink: &mut S) -> value::Result<()> {
+                <$copy>::write(&$to_copy(self.clone()), sink)
+            }
+        }
     )*};
 }
 
-restored_by_serde!(
-    i8, i16, i32, i64, i128, isize, u8, u16, u32, u64, u128, usize, f32, f64
-);
-restored_by_serde!((), bool, char, String, Box<str>, serde_bytes::ByteBuf);
-restored_by_serde!(std::time::Duration, std::net::IpAddr);
-#[cfg(feature = "uuid")]
-restored_by_serde!(uuid::Uuid);
-
-impl<T: Row> Row for Option<T> {
-    #[inline]
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        self.as_ref().map(Encode).serialize(to)
-    }
-
-    #[inline]
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let value = Option::<Decode<T>>::deserialize(from)?;
-        Ok(value.map(|value| value.0))
-    }
+#[derive(Clone, Row)]
+enum Outcome<T, E> {
+    Ok(T),
+    Err(E),
 }
 
-impl<T: Row> Row for Box<T> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        T::encode(self, to)
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        T::decode(from).map(Self::new)
-    }
+#[derive(Clone, Row)]
+struct Bounds<T> {
+    start: T,
+    end: T,
 }
 
-impl<T: Row> Row for Vec<T> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(self.iter().map(Encode))
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let elements = Vec::<Decode<T>>::deserialize(from)?;
-        Ok(elements.into_iter().map(|element| element.0).collect())
-    }
+#[derive(Clone, Row)]
+struct Span {
+    secs: u64,
+    nanos: u32,
 }
 
-impl<T: Row, const N: usize> Row for [T; N]
-where
-    Self: Data,
-{
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(self.iter().map(Encode))
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Self::try_from(Vec::<T>::decode(from)?)
-            .map_err(|elements| Error::invalid_length(elements.len(), &"the array's length"))
-    }
+#[derive(Clone, Row)]
+struct SinceEpoch {
+    secs_since_epoch: i128,
+    nanos_since_epoch: u32,
 }
 
-impl<T: Row + Ord> Row for BTreeSet<T> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(self.iter().map(Encode))
-    }
+const SECOND_NANOS: i128 = 1_000_000_000;
 
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Vec::<T>::decode(from).map(Self::from_iter)
-    }
-}
-
-impl<K: Row + Ord, V: Row> Row for BTreeMap<K, V> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.iter().map(|(key, value)| (Encode(key), Encode(value))))
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let entries = BTreeMap::<Decode<K>, Decode<V>>::deserialize(from)?.into_iter();
-        Ok(entries.map(|(key, value)| (key.0, value.0)).collect())
-    }
-}
-
-// Blocks sort the entries of a hash table, so that equal outputs have equal digests. They must see
-// a table for that, and not an iterator.
-impl<T: Row + Eq + Hash> Row for HashSet<T> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let elements: HashSet<_> = self.iter().map(Encode).collect();
-        elements.serialize(to)
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        Vec::<T>::decode(from).map(Self::from_iter)
-    }
-}
-
-impl<K: Row + Eq + Hash, V: Row> Row for HashMap<K, V> {
-    fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let entries = self.iter().map(|(key, value)| (Encode(key), Encode(value)));
-        entries.collect::<HashMap<_, _>>().serialize(to)
-    }
-
-    fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let entries = HashMap::<Decode<K>, Decode<V>>::deserialize(from)?.into_iter();
-        Ok(entries.map(|(key, value)| (key.0, value.0)).collect())
-    }
-}
-
-macro_rules! tuple {
-    ($($index:tt $type:ident),*) => {
-        impl<$($type: Row),*> Row for ($($type,)*) {
-            #[inline]
-            fn encode<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-                ($(Encode(&self.$index),)*).serialize(to)
-            }
-
-            #[inline]
-            fn decode<'de, D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                let members = <($(Decode<$type>,)*)>::deserialize(from)?;
-                Ok(($(members.$index.0,)*))
-            }
+impl SinceEpoch {
+    fn of(time: SystemTime) -> Self {
+        let nanos = match time.duration_since(SystemTime::UNIX_EPOCH) {
+            Ok(after) => after.as_nanos().cast_signed(),
+            Err(before) => -before.duration().as_nanos().cast_signed(),
+        };
+        Self {
+            secs_since_epoch: nanos.div_euclid(SECOND_NANOS),
+            nanos_since_epoch: nanos
+                .rem_euclid(SECOND_NANOS)
+                .try_into()
+                .expect("a fraction"),
         }
-    };
+    }
+
+    fn time(self) -> Option<SystemTime> {
+        let seconds = Duration::from_secs(self.secs_since_epoch.unsigned_abs().try_into().ok()?);
+        let whole = match self.secs_since_epoch {
+            ..0 => SystemTime::UNIX_EPOCH.checked_sub(seconds),
+            _ => SystemTime::UNIX_EPOCH.checked_add(seconds),
+        };
+        whole?.checked_add(Duration::from_nanos(self.nanos_since_epoch.into()))
+    }
 }
 
-tuple!(0 T0);
-tuple!(0 T0, 1 T1);
-tuple!(0 T0, 1 T1, 2 T2);
-tuple!(0 T0, 1 T1, 2 T2, 3 T3);
-tuple!(0 T0, 1 T1, 2 T2, 3 T3, 4 T4);
-tuple!(0 T0, 1 T1, 2 T2, 3 T3, 4 T4, 5 T5);
-tuple!(0 T0, 1 T1, 2 T2, 3 T3, 4 T4, 5 T5, 6 T6);
-tuple!(0 T0, 1 T1, 2 T2, 3 T3, 4 T4, 5 T5, 6 T6, 7 T7);
+stored_as! {
+    [T, E] Result<T, E>: Outcome<T, E>,
+    |own: Self| own.map_or_else(Outcome::Err, Outcome::Ok),
+    |copy| Some(match copy {
+        Outcome::Ok(value) => Ok(value),
+        Outcome::Err(error) => Err(error),
+    });
+
+    [T] Range<T>: Bounds<T>,
+    |Range { start, end }| Bounds { start, end },
+    |Bounds { start, end }| Some(start..end);
+
+    [T] RangeInclusive<T>: Bounds<T>,
+    |own: Self| {
+        let (start, end) = own.into_inner();
+        Bounds { start, end }
+    },
+    |Bounds { start, end }| Some(start..=end);
+
+    [] Duration: Span,
+    |own: Self| Span { secs: own.as_secs(), nanos: own.subsec_nanos() },
+    |copy: Span| Self::from_secs(copy.secs).checked_add(Self::from_nanos(copy.nanos.into()));
+
+    [] SystemTime: SinceEpoch, SinceEpoch::of, SinceEpoch::time;
+}

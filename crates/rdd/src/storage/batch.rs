@@ -3,8 +3,8 @@
 
 use std::mem::needs_drop;
 
-use crate::data::Data;
-use crate::storage::size::deep_size;
+use crate::Row;
+use crate::row::{deep_size, has_heap};
 use crate::storage::task::{Halt, TaskContext};
 
 /// Receives a partition in batches. Narrow operators are chained through sinks, which costs one
@@ -21,18 +21,16 @@ pub(crate) type ElementSink<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
 /// Where an operator that builds its elements one by one sends them.
 pub(crate) enum Target<'a, T> {
     Batches(Sink<'a, T>),
-    /// Only for elements that own heap data. See `Rdd::unbatched`.
+    /// Only for elements that allocate. See `Rdd::unbatched`.
     Elements(ElementSink<'a, T>),
 }
 
-impl<T> Target<'_, T> {
+impl<T: Row> Target<'_, T> {
     pub(crate) fn send(&mut self, batch: Vec<T>) -> Result<(), Halt> {
         match self {
             Self::Batches(sink) => sink(batch),
-            Self::Elements(sink) if const { needs_drop::<T>() } => {
-                batch.into_iter().try_for_each(sink)
-            }
-            Self::Elements(_) => unreachable!("elements without heap data are always batched"),
+            Self::Elements(sink) if T::ALLOCATES => batch.into_iter().try_for_each(sink),
+            Self::Elements(_) => unreachable!("elements that do not allocate are always batched"),
         }
     }
 
@@ -53,10 +51,10 @@ pub(crate) const BATCH_BYTES: usize = 512 << 10;
 /// Returns the batch length for `T`. It is below [`BATCH_LENGTH`] for large elements, because
 /// allocators treat allocations over 64 KiB specially.
 ///
-/// If elements own heap data, the batch's own buffer is kept under 1 KiB. A larger allocation makes
+/// If elements allocate, the batch's own buffer is kept under 1 KiB. A larger allocation makes
 /// glibc consolidate its small free chunks, which the next batch could otherwise reuse cheaply.
-pub(crate) fn batch_length<T>() -> usize {
-    let (bytes, min_length) = if needs_drop::<T>() {
+pub(crate) fn batch_length<T: Row>() -> usize {
+    let (bytes, min_length) = if T::ALLOCATES {
         (1_000, 4)
     } else {
         (32 << 10, 16)
@@ -118,7 +116,7 @@ pub(crate) struct Batcher<'a, T> {
     target: Target<'a, T>,
 }
 
-impl<'a, T: Data> Batcher<'a, T> {
+impl<'a, T: Row> Batcher<'a, T> {
     /// Creates a batcher whose batch length is the smaller of `capacity` and [`batch_length`].
     pub(crate) fn new(capacity: usize, sink: Sink<'a, T>) -> Self {
         Self {
@@ -147,7 +145,7 @@ impl<'a, T: Data> Batcher<'a, T> {
 
     #[inline(always)]
     pub(crate) fn push(&mut self, value: T) -> Result<(), Halt> {
-        if const { needs_drop::<T>() }
+        if T::ALLOCATES
             && let Target::Elements(sink) = &mut self.target
         {
             return sink(value);
@@ -161,11 +159,9 @@ impl<'a, T: Data> Batcher<'a, T> {
         if self.batch.len() == capacity {
             self.start_batch()?;
         }
-        if const { needs_drop::<T>() } {
-            self.bytes += deep_size(&value);
-        }
+        self.bytes += value.heap_bytes();
         self.batch.push(value);
-        if needs_drop::<T>() && self.bytes > BATCH_BYTES {
+        if has_heap::<T>() && self.bytes > BATCH_BYTES {
             return self.flush();
         }
         Ok(())
@@ -190,24 +186,40 @@ impl<'a, T: Data> Batcher<'a, T> {
 
 /// Maps a batch into `sink`. Results that are large or own heap data are rebatched, because they
 /// may be far larger than the inputs.
-pub(crate) fn map_batch<T, U: Data>(
+pub(crate) fn map_batch<T, U: Row>(
     batch: Vec<T>,
     f: impl Fn(T) -> U,
     sink: Sink<'_, U>,
 ) -> Result<(), Halt> {
-    if const { needs_drop::<U>() || size_of::<U>() > BATCH_BYTES / BATCH_LENGTH } {
+    if const { U::ALLOCATES || size_of::<U>() > BATCH_BYTES / BATCH_LENGTH } {
         let mut out = Batcher::new(batch.len().min(BATCH_LENGTH), sink);
         for value in batch {
             out.push(f(value))?;
         }
         out.flush()
+    } else if U::SHARES_TEXT {
+        let mut values = batch.into_iter();
+        while values.len() > 0 {
+            let mut mapped = Vec::with_capacity(values.len().min(BATCH_LENGTH));
+            let mut bytes = 0;
+            for value in values.by_ref().take(BATCH_LENGTH) {
+                let result = f(value);
+                bytes += result.heap_bytes();
+                mapped.push(result);
+                if bytes > BATCH_BYTES {
+                    break;
+                }
+            }
+            sink(mapped)?;
+        }
+        Ok(())
     } else {
         sink(batch.into_iter().map(f).collect())
     }
 }
 
 /// Like [`Vec::retain`], but branchless for small elements, which avoids branch mispredictions.
-pub(crate) fn filter_batch<T: Data>(batch: &mut Vec<T>, keep: impl Fn(&T) -> bool) {
+pub(crate) fn filter_batch<T: Row>(batch: &mut Vec<T>, keep: impl Fn(&T) -> bool) {
     if const { needs_drop::<T>() || size_of::<T>() > 32 } {
         return batch.retain(keep);
     }
@@ -234,13 +246,13 @@ pub(crate) fn for_each_owned<T: Clone>(
 }
 
 /// Outputs the elements of a source in batches.
-pub(crate) fn in_batches<T: Data>(
+pub(crate) fn in_batches<T: Row>(
     values: impl IntoIterator<Item = T>,
     task: &TaskContext<'_>,
     sink: Sink<'_, T>,
 ) -> Result<(), Halt> {
     let mut sink = counting_sink(task, sink);
-    if const { needs_drop::<T>() } {
+    if has_heap::<T>() {
         let mut out = Batcher::new(BATCH_LENGTH, &mut sink);
         for value in values {
             out.push(value)?;
@@ -270,7 +282,7 @@ pub(crate) fn counting_sink<T>(
 }
 
 /// Passes `values` to `reader` in batch-sized slices.
-pub(crate) fn in_slices<T: Data>(
+pub(crate) fn in_slices<T: Row>(
     mut values: &[T],
     task: &TaskContext<'_>,
     reader: Reader<'_, T>,
@@ -289,8 +301,8 @@ pub(crate) fn in_slices<T: Data>(
 
 /// Returns how many leading values add up to about `limit` bytes. The result is at least 1 unless
 /// `values` is empty.
-pub(crate) fn prefix_length<T: Data>(values: &[T], limit: usize) -> usize {
-    if const { !needs_drop::<T>() } {
+pub(crate) fn prefix_length<T: Row>(values: &[T], limit: usize) -> usize {
+    if !has_heap::<T>() {
         return values.len().min(limit.div_ceil(size_of::<T>().max(1)));
     }
     let (mut length, mut bytes) = (0, 0);
@@ -330,7 +342,7 @@ mod tests {
         );
         assert_eq!(prefix_length(&[0u64; 9], 17), 3);
         for (bytes, expected) in [(100, [4, 1]), (256 << 10, [3, 2])] {
-            let values = vec!["x".repeat(bytes - deep_size(&String::new())); 5];
+            let values = vec!["x".repeat(bytes + 1 - deep_size(&"x".to_owned())); 5];
             assert_eq!(prefix_length(&values, 2 * bytes), 2);
             let mut lengths = Vec::new();
             let mut sink = |batch: Vec<String>| {

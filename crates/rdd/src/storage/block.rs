@@ -3,30 +3,65 @@
 //! ```text
 //! 0        4        12       20                     28
 //! +--------+--------+--------+----------------------+-----------
-//! | "RDB1" | count  | length | xxh3 of all the rest | payload
+//! | "RDB4" | count  | length | xxh3 of all the rest | payload
 //! +--------+--------+--------+----------------------+-----------
 //! ```
-//! Integers are little-endian. The checksum covers count, length and payload, so a corrupt header
-//! is detected too. The magic number gives the form of the payload:
-//!
-//! - "RDB1": positional values, which only the same type can read.
-//! - "RDB3": values with their schema, for checkpoints and for types such as untagged enums.
-//! - "RDB2": a sequence of CBOR items, which earlier releases wrote.
-
-mod positional;
+//! Integers are little-endian. The checksum covers the whole block, so a corrupt header is detected
+//! too. The payload is the values in their exact encoding. Checkpoints of earlier releases have the
+//! same header with another magic number.
 
 use std::any::Any;
-use std::io;
 use std::sync::Arc;
 
-use schema_codec::SchemaError;
 use twox_hash::XxHash3_64;
 
-pub(crate) use self::positional::{positional_encoder, take_positional};
-use crate::data::Data;
+use crate::Row;
+use crate::row::encoding::Decoder;
 use crate::storage::disk_block::ChunkedBlock;
-use crate::storage::fidelity::{Examiner, changed_value};
-use crate::storage::skipped_fields::check_offsets;
+
+pub(crate) const HEADER_BYTES: usize = 28;
+
+/// What the payload of a block is. Each variant is the last byte of the magic number.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[repr(u8)]
+pub(crate) enum Format {
+    /// Serde's values in postcard.
+    Postcard = b'1',
+    /// Serde's values in CBOR.
+    Cbor = b'2',
+    /// Serde's values in the format of `schema_codec`.
+    SchemaCodec = b'3',
+    Rows = b'4',
+}
+
+impl Format {
+    fn of(block: &[u8]) -> Option<Self> {
+        let all = [Self::Postcard, Self::Cbor, Self::SchemaCodec, Self::Rows];
+        all.into_iter()
+            .find(|format| block.starts_with(&format.magic()))
+    }
+
+    fn magic(self) -> [u8; 4] {
+        [b'R', b'D', b'B', self as u8]
+    }
+}
+
+/// A block whose header and checksum are right.
+pub(crate) struct Verified<'a> {
+    pub(crate) format: Format,
+    pub(crate) count: u64,
+    pub(crate) payload: &'a [u8],
+}
+
+impl Verified<'_> {
+    /// Decodes a payload of values of just this type.
+    pub(crate) fn decode<T: Row>(&self) -> Result<Vec<T>, BlockError> {
+        let mut input = Decoder::new(self.payload);
+        input.is_from_serde = self.format == Format::Postcard;
+        let values = input.values(self.count).filter(|_| input.rest.is_empty());
+        values.ok_or(BlockError::Payload { count: self.count })
+    }
+}
 
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
@@ -43,7 +78,7 @@ impl Block {
     /// # Errors
     ///
     /// [`BlockError`] if the bytes are damaged, or the values are not of type `T`.
-    pub(crate) fn values<T: Data>(&self) -> Result<Arc<Vec<T>>, BlockError> {
+    pub(crate) fn values<T: Row>(&self) -> Result<Arc<Vec<T>>, BlockError> {
         if let Some(block) = self.chunked() {
             return block.read_all(0).map(Arc::new);
         }
@@ -106,121 +141,24 @@ pub enum BlockError {
 
 /// Encodes `values` as a block that [`decode`] can read back as the same type. To store values for
 /// a later version of the program, use [`Rdd::checkpoint`](crate::Rdd::checkpoint).
-///
-/// # Panics
-///
-/// If a value cannot be serialized, or cannot be deserialized again.
-pub fn encode<T: Data>(values: &[T]) -> Vec<u8> {
-    encode_unchecked(values).unwrap_or_else(|error| panic!("{error}"))
-}
-
-/// Encodes values that leave memory or their process. It fails if one would change, and warns if
-/// that cannot be known.
-pub(crate) fn try_encode<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    encode_and_check(values, encode_unchecked)
-}
-
-/// Like [`try_encode`], but with the schema of the values, so that a program whose type has changed
-/// can migrate or reject them.
-pub(crate) fn encode_checkpoint<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    encode_and_check(values, encode_with_schema)
-}
-
-fn encode_and_check<T: Data>(
-    values: &[T],
-    encode: fn(&[T]) -> io::Result<Vec<u8>>,
-) -> io::Result<Vec<u8>> {
-    check_offsets(values)?;
-    let bytes = encode(values)?;
-    let mut examiner = Examiner::new::<T>();
-    let mut needs_check = false;
+pub fn encode<T: Row>(values: &[T]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + size_of_val(values));
+    bytes.resize(HEADER_BYTES, 0);
     for value in values {
-        let fidelity = examiner.examine(value);
-        needs_check |= fidelity.needs_check;
-        examiner.warn_if_opaque(fidelity);
+        value.encode(&mut bytes);
     }
-    if !needs_check {
-        return Ok(bytes);
-    }
-    let copies: Vec<T> = decode(&bytes).map_err(|_| changed_value::<T>())?;
-    // Equal bytes settle it for the whole block. Otherwise, only an order may have changed.
-    if !encode(&copies).is_ok_and(|again| again == bytes) {
-        for (value, copy) in values.iter().zip(&copies) {
-            examiner.compare(value, copy)?;
-        }
-    }
-    Ok(bytes)
-}
-
-/// Like [`encode`], but returns an error that names the type. It reads back only the first value of
-/// each shape.
-pub(crate) fn encode_unchecked<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    if size_of::<T>() == 0 && values.len() as u64 > EMPTY_VALUES_MAX {
-        let message = "a block has more than 2^32 zero-sized values: use more partitions";
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
-    }
-    let (mut encoder, mut bytes) = (positional_encoder(), vec![0; HEADER_BYTES]);
-    let is_positional = values
-        .iter()
-        .all(|value| encoder.append_positional(value, &mut bytes));
-    // `decode` rejects a nonzero count with an empty payload, unless the type is zero-sized.
-    if is_positional && (bytes.len() > HEADER_BYTES || size_of_val(values) == 0) {
-        return Ok(with_header(bytes, MAGIC_POSITIONAL, values.len()));
-    }
-    encode_with_schema(values)
-}
-
-fn encode_with_schema<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    let mut bytes = schema_codec::to_canonical_bytes(values).map_err(codec_error)?;
-    bytes.splice(..0, [0; HEADER_BYTES]);
-    Ok(with_header(bytes, MAGIC_WITH_SCHEMA, values.len()))
-}
-
-pub(crate) fn codec_error(error: SchemaError) -> io::Error {
-    let message = match error {
-        SchemaError::Unreadable { type_name, reason } => format!(
-            "a value of type {type_name} cannot be read back ({reason}): derive rdd::Row for \
-             it, or make its Deserialize restore the output of its Serialize"
-        ),
-        other => other.to_string(),
-    };
-    io::Error::new(io::ErrorKind::InvalidData, message)
-}
-
-fn with_header(mut bytes: Vec<u8>, magic: &[u8; 4], count: usize) -> Vec<u8> {
-    let length = bytes.len() - HEADER_BYTES;
-    bytes[..4].copy_from_slice(magic);
-    bytes[4..12].copy_from_slice(&(count as u64).to_le_bytes());
-    bytes[12..20].copy_from_slice(&(length as u64).to_le_bytes());
-    let checksum = checksum(&bytes);
-    bytes[20..28].copy_from_slice(&checksum.to_le_bytes());
+    fill_header(&mut bytes, values.len());
     bytes
 }
 
-/// Fills in the header of a block. `bytes` must hold [`HEADER_BYTES`] reserved bytes, followed by
-/// `count` values in the positional format.
-pub(crate) fn positional_block(bytes: Vec<u8>, count: usize) -> Vec<u8> {
-    with_header(bytes, MAGIC_POSITIONAL, count)
-}
-
-pub(crate) fn has_positional_encoding(bytes: &[u8]) -> bool {
-    bytes.starts_with(MAGIC_POSITIONAL)
-}
-
-/// The maximum count of a block whose values encode to zero bytes.
-const EMPTY_VALUES_MAX: u64 = 1 << 32;
-
-/// Bounds the count of a payload without a schema. Either each value of a type takes at least one
-/// byte, or none does.
-pub(crate) fn check_count(count: u64, payload: &[u8]) -> Result<(), BlockError> {
-    let max = match payload.len() {
-        0 => EMPTY_VALUES_MAX,
-        length => length as u64,
-    };
-    if count > max {
-        return Err(BlockError::Payload { count });
-    }
-    Ok(())
+/// `block` must hold [`HEADER_BYTES`] reserved bytes, followed by `count` encoded values.
+pub(crate) fn fill_header(block: &mut [u8], count: usize) {
+    let length = block.len() - HEADER_BYTES;
+    block[..4].copy_from_slice(&Format::Rows.magic());
+    block[4..12].copy_from_slice(&(count as u64).to_le_bytes());
+    block[12..20].copy_from_slice(&(length as u64).to_le_bytes());
+    let checksum = digest(block);
+    block[20..28].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Decodes a block that fills `bytes` exactly.
@@ -229,41 +167,8 @@ pub(crate) fn check_count(count: u64, payload: &[u8]) -> Result<(), BlockError> 
 ///
 /// The first [`BlockError`] found. Preallocation is bounded by the payload size, regardless of the
 /// count in the header. A block holds at most 2^32 zero-sized values.
-pub fn decode<T: Data>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
-    let (count, mut rest) = check(bytes)?;
-    if has_schema(bytes) {
-        let values = schema_codec::from_bytes(rest).ok();
-        return values
-            .filter(|values| values.len() as u64 == count)
-            .ok_or(BlockError::Payload { count });
-    }
-    check_count(count, rest)?;
-    // Cap the preallocation at the payload length. A larger `count` is not necessarily invalid,
-    // because a value may encode to zero bytes.
-    let mut values =
-        Vec::with_capacity(usize::try_from(count).unwrap_or(usize::MAX).min(rest.len()));
-    if size_of::<T>() > 0 && rest.is_empty() && count > 0 {
-        return Err(BlockError::Payload { count });
-    }
-    let is_cbor = bytes.starts_with(MAGIC_CBOR);
-    for _ in 0..count {
-        if is_cbor {
-            let Ok(value) = ciborium::from_reader(&mut rest) else {
-                return Err(BlockError::Payload { count });
-            };
-            values.push(value);
-        } else {
-            let Ok(value) = take_positional(&mut rest) else {
-                return Err(BlockError::Payload { count });
-            };
-            values.push(value);
-        }
-    }
-    if rest.is_empty() {
-        Ok(values)
-    } else {
-        Err(BlockError::Payload { count })
-    }
+pub fn decode<T: Row>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
+    check(bytes)?.decode()
 }
 
 /// Returns the checksum of an intact block: equal blocks have equal digests.
@@ -272,51 +177,46 @@ pub fn decode<T: Data>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
 ///
 /// If `bytes` is shorter than a block header.
 pub fn digest(bytes: &[u8]) -> u64 {
-    checksum(bytes)
-}
-
-/// Verifies a block's header and checksum, and returns its value count and payload.
-pub(crate) fn check(bytes: &[u8]) -> Result<(u64, &[u8]), BlockError> {
-    if bytes.len() < HEADER_BYTES {
-        return Err(BlockError::Truncated {
-            length: bytes.len(),
-        });
-    }
-    if !bytes.starts_with(MAGIC_POSITIONAL) && !has_schema(bytes) && !bytes.starts_with(MAGIC_CBOR)
-    {
-        return Err(BlockError::NoBlock);
-    }
-    let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
-    let payload = &bytes[HEADER_BYTES..];
-    if word(12) != payload.len() as u64 {
-        return Err(BlockError::Truncated {
-            length: bytes.len(),
-        });
-    }
-    let (expected, found) = (word(20), checksum(bytes));
-    if expected != found {
-        return Err(BlockError::Checksum { expected, found });
-    }
-    Ok((word(4), payload))
-}
-
-/// Returns whether the payload includes a schema, and must be read with
-/// [`schema_codec::from_bytes`].
-pub(crate) fn has_schema(bytes: &[u8]) -> bool {
-    bytes.starts_with(MAGIC_WITH_SCHEMA)
-}
-
-/// Computes a block's checksum. It covers the magic number only in `RDB3`.
-fn checksum(bytes: &[u8]) -> u64 {
-    let start = if has_schema(bytes) { 0 } else { 4 };
+    let start = match Format::of(bytes) {
+        Some(Format::Postcard | Format::Cbor) => 4,
+        _ => 0,
+    };
     XxHash3_64::oneshot(&bytes[start..20])
         ^ XxHash3_64::oneshot(&bytes[HEADER_BYTES..]).rotate_left(1)
 }
 
-const MAGIC_POSITIONAL: &[u8; 4] = b"RDB1";
-const MAGIC_CBOR: &[u8; 4] = b"RDB2";
-const MAGIC_WITH_SCHEMA: &[u8; 4] = b"RDB3";
-pub(crate) const HEADER_BYTES: usize = 28;
+/// Verifies a block that this release has written.
+pub(crate) fn check(bytes: &[u8]) -> Result<Verified<'_>, BlockError> {
+    let block = check_any_format(bytes)?;
+    (block.format == Format::Rows)
+        .then_some(block)
+        .ok_or(BlockError::NoBlock)
+}
+
+pub(crate) fn check_any_format(bytes: &[u8]) -> Result<Verified<'_>, BlockError> {
+    let truncated = BlockError::Truncated {
+        length: bytes.len(),
+    };
+    let Some(payload) = bytes.get(HEADER_BYTES..) else {
+        return Err(truncated);
+    };
+    let format = Format::of(bytes).ok_or(BlockError::NoBlock)?;
+    let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
+    if word(12) != payload.len() as u64 {
+        return Err(truncated);
+    }
+    let expected = word(20);
+    let found = digest(bytes);
+    if expected != found {
+        return Err(BlockError::Checksum { expected, found });
+    }
+    let count = word(4);
+    Ok(Verified {
+        format,
+        count,
+        payload,
+    })
+}
 
 #[cfg(test)]
 mod tests {
@@ -345,32 +245,13 @@ mod tests {
     }
 
     #[test]
-    fn released_format_is_read_and_written() {
-        let bytes = b"RDB1\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x9dej[\x19RI\xae\xac\x02\x03one";
-        let values = vec![(300u32, "one".to_owned())];
-        assert_eq!(encode(&values), bytes);
-        assert_eq!(decode(bytes), Ok(values));
-        assert_eq!(digest(bytes).to_le_bytes(), bytes[20..28]);
-    }
-
-    #[test]
-    fn released_cbor_is_read() {
-        // The test vector is from RFC 8949, appendix A.
-        let bytes = [&[0; HEADER_BYTES][..], b"\xa2\x61a\x01\x61b\x82\x02\x03"].concat();
-        let expected = serde_json::json!({"a": 1, "b": [2, 3]});
-        assert_eq!(
-            decode(&with_header(bytes, MAGIC_CBOR, 1)),
-            Ok(vec![expected])
-        );
-    }
-
-    #[test]
     fn forged_count_of_empty_values_is_refused() {
         let count = u64::MAX;
         for payload in [0, 1] {
-            let mut bytes = positional_block(vec![0; HEADER_BYTES + payload], 0);
+            let mut bytes = vec![0; HEADER_BYTES + payload];
+            fill_header(&mut bytes, 0);
             bytes[4..12].copy_from_slice(&count.to_le_bytes());
-            let checksum = checksum(&bytes);
+            let checksum = digest(&bytes);
             bytes[20..28].copy_from_slice(&checksum.to_le_bytes());
             assert_eq!(decode::<()>(&bytes), Err(BlockError::Payload { count }));
             assert_eq!(

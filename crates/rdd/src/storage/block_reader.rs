@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::data::Data;
+use crate::Row;
 use crate::storage::batch::{CowSink, Target, in_slices};
 use crate::storage::block::{Block, BlockError};
 use crate::storage::disk_block::{ChunkedBlock, decode_in_batches};
@@ -15,7 +15,7 @@ pub(crate) enum OpenBlock<T> {
     Values(Arc<Vec<T>>),
 }
 
-impl<T: Data> OpenBlock<T> {
+impl<T: Row> OpenBlock<T> {
     pub(crate) fn new(block: &Block) -> Result<Self, BlockError> {
         if let Block::Values(any) = block
             && let Ok(block) = any.clone().downcast()
@@ -45,7 +45,7 @@ impl<T: Data> OpenBlock<T> {
     }
 }
 
-pub(crate) fn read_chunks<T: Data>(
+pub(crate) fn read_chunks<T: Row>(
     block: &ChunkedBlock,
     piece: usize,
     task: &TaskContext<'_>,

@@ -1,39 +1,63 @@
 //! Builds a task's output blocks within its memory budget.
 //!
-//! A shuffle eagerly encodes values that own heap data, provided that the encoding is lossless.
-//! Their allocations are then freed by the allocating thread while they are still in the CPU cache,
-//! and the blocks need far less memory. Other values are encoded only when they spill.
+//! A shuffle encodes values that allocate at once. Their allocations are then freed by the
+//! allocating thread while they are still in the CPU cache, and the blocks need far less memory.
+//! Other values are encoded only when they spill.
 
 use std::io;
-use std::mem::{needs_drop, take};
+use std::mem::take;
 use std::path::PathBuf;
 
-use schema_codec::RowEncoder;
+use rdd_types::TextArena;
 
-use crate::data::Data;
-use crate::storage::block::{HEADER_BYTES, encode_unchecked, positional_block, positional_encoder};
+use crate::Row;
+use crate::row::{deep_size, total_size};
+use crate::storage::block::{HEADER_BYTES, fill_header};
 use crate::storage::disk_block::{Chunk, ChunkWriter, ChunkedBlock, encode_chunks};
-use crate::storage::fidelity::Examiner;
 use crate::storage::output::{AssembleFn, Output};
-use crate::storage::size::{deep_size, total_size};
-use crate::storage::skipped_fields::SkippedFields;
 use crate::storage::task::{Halt, TaskContext, TaskError};
-use crate::warning::warn_once;
 
 /// The target size of eagerly encoded chunks. A small memory budget lowers it.
 const ENCODED_CHUNK_BYTES: usize = 16 << 10;
 
-/// The estimated size of staged values at which they are copied to their buckets.
-const STAGING_BYTES: usize = 1 << 20;
+/// Loads the memory that the next pushes write. The CPU cannot predict it for hundreds of buckets.
+#[inline(always)]
+fn prefetch_end<T>(values: &[T]) {
+    let end = values.as_ptr_range().end.cast::<u8>();
+    branches::prefetch_read_data::<u8, 0>(end.wrapping_add(64));
+    if size_of::<T>() > 64 {
+        branches::prefetch_read_data::<u8, 0>(end.wrapping_add(128));
+    }
+}
 
-/// Determines when the writer encodes values.
-#[derive(Clone, Copy, PartialEq)]
-enum Encoding {
-    OnSpill,
-    /// Encode eagerly, as long as that is exact and cheap.
-    Exact,
-    /// Encode eagerly, because the writer has already spilled, as long as that needs no check.
-    Spilled,
+/// Values that are not encoded. Their texts are together, because they are read together.
+struct Values<T> {
+    values: Vec<T>,
+    arena: TextArena,
+}
+
+impl<T> Default for Values<T> {
+    fn default() -> Self {
+        Self {
+            values: Vec::new(),
+            arena: TextArena::new(),
+        }
+    }
+}
+
+/// A chunk that is being encoded. Its bytes start with space for the header.
+#[derive(Clone)]
+struct OpenChunk {
+    bytes: Vec<u8>,
+    count: usize,
+}
+
+/// The finished chunks of a block.
+#[derive(Default)]
+struct Chunks {
+    chunks: Vec<Chunk>,
+    /// The memory that the spilled values took.
+    spilled_bytes: usize,
 }
 
 /// Buffers a task's output, and spills it to disk when it exceeds the memory limit. A block can be
@@ -44,49 +68,34 @@ pub(crate) struct BlockWriter<T> {
     limit: usize,
     directory: PathBuf,
     /// The unencoded values of each bucket. In output order, they come after the bucket's chunks.
-    values: Vec<Vec<T>>,
-    /// Recently pushed values and their bucket indexes. Used only for shuffles of values that own
-    /// heap data. See [`Self::flush_staged`].
-    staged: Option<Vec<(usize, T)>>,
-    staged_bytes: usize,
-    /// Estimated memory of `values` and `staged`.
+    buckets: Vec<Values<T>>,
+    /// The memory of `buckets`.
     bytes: usize,
-    encoding: Encoding,
-    encoder: RowEncoder<T>,
-    examiner: Examiner,
-    skipped_fields: SkippedFields,
-    /// The bytes and value count of each bucket's unfinished chunk. The bytes start with space for
-    /// the header. This list is empty if eager encoding is not possible.
-    unfinished: Vec<(Vec<u8>, usize)>,
+    /// A chunk for each bucket if the values are encoded at once, or else none.
+    open_chunks: Vec<OpenChunk>,
     chunk_bytes: usize,
     writer: ChunkWriter,
-    /// For each block, its finished chunks and the estimated in-memory size of the values that it
-    /// has spilled.
-    chunks: Vec<(Vec<Chunk>, usize)>,
+    blocks: Vec<Chunks>,
 }
 
-impl<T: Data> BlockWriter<T> {
+impl<T: Row> BlockWriter<T> {
     /// Creates a writer that leaves values unencoded as long as they fit in memory.
     pub(crate) fn new(task: &TaskContext<'_>, blocks: usize) -> Self {
         let (limit, directory) = task.spill_policy();
-        Self {
+        let mut writer = Self {
             pieces: 1,
             assemble: Output::single_piece,
             limit,
             directory,
-            values: vec![Vec::new(); blocks],
-            staged: None,
-            staged_bytes: 0,
+            buckets: Vec::new(),
             bytes: 0,
-            encoding: Encoding::OnSpill,
-            encoder: positional_encoder(),
-            examiner: Examiner::new::<T>(),
-            skipped_fields: SkippedFields::default(),
-            unfinished: Vec::new(),
+            open_chunks: Vec::new(),
             chunk_bytes: 0,
             writer: ChunkWriter::default(),
-            chunks: vec![(Vec::new(), 0); blocks],
-        }
+            blocks: Vec::new(),
+        };
+        writer.grow_to(blocks);
+        writer
     }
 
     pub(crate) fn for_shuffle(
@@ -101,11 +110,10 @@ impl<T: Data> BlockWriter<T> {
             ..Self::new(task, blocks)
         };
         let buckets = blocks * pieces;
-        writer.values.resize(buckets, Vec::new());
-        if const { needs_drop::<T>() } {
-            writer.staged = Some(Vec::new());
-            writer.encoding = Encoding::Exact;
-            writer.unfinished = vec![(vec![0; HEADER_BYTES], 0); buckets];
+        writer.buckets.resize_with(buckets, Values::default);
+        if T::ALLOCATES {
+            let bytes = vec![0; HEADER_BYTES];
+            writer.open_chunks = vec![OpenChunk { bytes, count: 0 }; buckets];
             writer.chunk_bytes = (writer.limit / 4 / buckets).clamp(256, ENCODED_CHUNK_BYTES);
         }
         writer
@@ -117,222 +125,107 @@ impl<T: Data> BlockWriter<T> {
 
     /// Adds empty blocks until there are `blocks`. The writer must come from [`Self::new`].
     pub(crate) fn grow_to(&mut self, blocks: usize) {
-        if blocks > self.chunks.len() {
-            self.values.resize(blocks, Vec::new());
-            self.chunks.resize(blocks, (Vec::new(), 0));
+        if blocks > self.blocks.len() {
+            self.buckets.resize_with(blocks, Values::default);
+            self.blocks.resize_with(blocks, Chunks::default);
         }
     }
 
     /// Adds a value to piece `bucket % pieces` of block `bucket / pieces`.
     #[inline(always)]
-    pub(crate) fn push(&mut self, bucket: usize, value: T) -> Result<(), Halt> {
-        if const { needs_drop::<T>() } && self.encoding != Encoding::OnSpill {
-            let is_allowed = self.examiner.examine(&value).is_exact_and_cheap()
-                || (self.encoding == Encoding::Spilled && self.may_follow_spill(&value));
-            let (bytes, count) = &mut self.unfinished[bucket];
-            // Values that encode to zero bytes cannot use the positional format.
-            if is_allowed
-                && self.encoder.append_positional(&value, bytes)
-                && bytes.len() > HEADER_BYTES
-            {
-                *count += 1;
-                if bytes.len() >= self.chunk_bytes {
-                    self.end_chunk(bucket)
-                        .map_err(TaskError::spill(&self.directory))?;
-                }
-                return Ok(());
-            }
-            self.stop_encoding()?;
-        }
-        self.push_value(bucket, value)
-    }
-
-    fn may_follow_spill(&mut self, value: &T) -> bool {
-        let fidelity = self.examiner.examine(value);
-        if fidelity.needs_check || self.skipped_fields.are_in(std::slice::from_ref(value)) {
-            return false;
-        }
-        self.examiner.warn_if_opaque(fidelity);
-        true
-    }
-
-    #[inline(always)]
-    fn push_value(&mut self, bucket: usize, value: T) -> Result<(), Halt> {
-        let bytes = deep_size(&value);
-        self.bytes += bytes;
-        if const { needs_drop::<T>() }
-            && let Some(staged) = &mut self.staged
+    pub(crate) fn push(&mut self, bucket: usize, mut value: T) -> Result<(), Halt> {
+        if T::ALLOCATES
+            && let Some(chunk) = self.open_chunks.get_mut(bucket)
         {
-            staged.push((bucket, value));
-            self.staged_bytes += bytes;
-            if self.staged_bytes > STAGING_BYTES.min(self.limit / 8) {
-                self.flush_staged();
+            value.encode(&mut chunk.bytes);
+            prefetch_end(&chunk.bytes);
+            chunk.count += 1;
+            // The count bounds a chunk of values that take no bytes.
+            if chunk.bytes.len().max(chunk.count) >= self.chunk_bytes {
+                self.end_chunk(bucket)
+                    .map_err(TaskError::spill(&self.directory))?;
             }
-        } else {
-            self.values[bucket].push(value);
+            return Ok(());
         }
+        let bucket = &mut self.buckets[bucket];
+        value.compact(&mut bucket.arena);
+        self.bytes += deep_size(&value);
+        bucket.values.push(value);
+        prefetch_end(&bucket.values);
         if self.bytes > self.limit {
-            self.spill_or_keep()?;
+            self.spill().map_err(TaskError::spill(&self.directory))?;
         }
         Ok(())
     }
 
-    /// Clones the staged values into their buckets, in bucket order, while they are still in the
-    /// CPU cache. Cloning sheds spare capacity, which size estimates cannot see. It also lays out
-    /// the heap data in the order in which it will be read and freed.
-    #[inline(never)]
-    fn flush_staged(&mut self) {
-        if const { needs_drop::<T>() }
-            && let Some(staged) = &mut self.staged
-        {
-            for (bucket, index) in
-                sort_by_bucket(staged.iter().map(|pair| pair.0).zip(0..).collect())
-            {
-                self.values[bucket].push(staged[index].1.clone());
-            }
-            staged.clear();
-            self.staged_bytes = 0;
-        }
-    }
-
     #[inline(never)]
     fn end_chunk(&mut self, bucket: usize) -> io::Result<()> {
-        let (bytes, count) = &mut self.unfinished[bucket];
+        let OpenChunk { bytes, count } = &mut self.open_chunks[bucket];
         if *count == 0 {
             return Ok(());
         }
-        *bytes = positional_block(take(bytes), *count);
+        fill_header(bytes, *count);
         let chunk = self
             .writer
             .write(bucket % self.pieces, take(count), bytes)?;
-        self.chunks[bucket / self.pieces].0.push(chunk);
+        self.blocks[bucket / self.pieces].chunks.push(chunk);
         bytes.truncate(HEADER_BYTES);
         if bytes.capacity() > 4 * self.chunk_bytes {
             *bytes = vec![0; HEADER_BYTES];
         }
-        // Half of the limit is reserved for unfinished chunks.
+        // Half of the limit is reserved for open chunks.
         if self.writer.memory() > self.limit / 2 {
             self.writer.spill(&self.directory)?;
         }
         Ok(())
     }
 
-    fn end_chunks(&mut self) -> Result<(), TaskError> {
-        let ended = (0..self.unfinished.len()).try_for_each(|bucket| self.end_chunk(bucket));
-        self.unfinished = Vec::new();
-        ended.map_err(TaskError::spill(&self.directory))
-    }
-
-    /// Disables eager encoding. In-memory chunks are decoded again, because a block cannot mix
-    /// chunks and values.
     #[cold]
-    fn stop_encoding(&mut self) -> Result<(), Halt> {
-        self.encoding = Encoding::OnSpill;
-        if self.writer.is_on_disk() {
-            return Ok(self.end_chunks()?);
-        }
-        self.decode_chunks()
-    }
-
-    fn decode_chunks(&mut self) -> Result<(), Halt> {
-        for (i, (block, _)) in self.take_blocks()?.into_iter().enumerate() {
-            for chunk in &block.chunks {
-                for value in block.read(chunk)? {
-                    self.push_value(i * self.pieces + chunk.piece, value)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Spills the values, unless that would reset a field. The whole output then stays in memory.
-    #[cold]
-    fn spill_or_keep(&mut self) -> Result<(), Halt> {
-        self.flush_staged();
-        if !self
-            .values
-            .iter()
-            .any(|values| self.skipped_fields.are_in(values))
-        {
-            return Ok(self.spill().map_err(TaskError::spill(&self.directory))?);
-        }
-        (self.limit, self.encoding) = (usize::MAX, Encoding::OnSpill);
-        let later: Vec<_> = self.values.iter_mut().map(take).collect();
-        self.decode_chunks()?;
-        self.flush_staged();
-        for (values, mut later) in self.values.iter_mut().zip(later) {
-            values.append(&mut later);
-        }
-        Ok(())
-    }
-
     fn spill(&mut self) -> io::Result<()> {
         self.writer.spill(&self.directory)?;
-        for (i, bucket) in self.values.iter_mut().enumerate() {
-            let values = take(bucket);
-            let (chunks, bytes) = &mut self.chunks[i / self.pieces];
-            *bytes += total_size(&values);
-            encode_chunks(i % self.pieces, &values, &mut |piece, count, bytes| {
-                chunks.push(self.writer.write(piece, count, bytes)?);
+        for (index, bucket) in self.buckets.iter_mut().enumerate() {
+            let values = take(bucket).values;
+            let block = &mut self.blocks[index / self.pieces];
+            block.spilled_bytes += total_size(&values);
+            encode_chunks(index % self.pieces, &values, &mut |piece, count, bytes| {
+                block.chunks.push(self.writer.write(piece, count, bytes)?);
                 Ok(())
             })?;
         }
         self.bytes = 0;
-        if !self.unfinished.is_empty() {
-            self.encoding = Encoding::Spilled;
-        }
         Ok(())
     }
 
-    fn take_blocks(&mut self) -> Result<Vec<(ChunkedBlock, usize)>, TaskError> {
-        self.end_chunks()?;
-        let location = take(&mut self.writer).finish();
-        let location = location.map_err(TaskError::spill(&self.directory))?;
-        let blocks = self.chunks.iter_mut().map(take);
-        Ok(blocks
-            .map(|(chunks, bytes)| (ChunkedBlock::new(location.clone(), chunks), bytes))
-            .collect())
-    }
-
     pub(crate) fn finish(mut self) -> Result<Vec<Output>, Halt> {
-        self.flush_staged();
         let empty = (self.assemble)(vec![Vec::new(); self.pieces]);
-        let mut outputs = vec![empty; self.chunks.len()];
-        if self.writer.is_on_disk() {
-            self.spill_or_keep()?;
-        }
-        if self.writer.is_on_disk() || self.encoding != Encoding::OnSpill {
-            for (output, (block, bytes)) in outputs.iter_mut().zip(self.take_blocks()?) {
-                if !block.chunks.is_empty() {
-                    *output = Output::chunked(block, self.pieces, bytes, self.assemble);
-                }
-            }
+        let mut outputs = vec![empty; self.blocks.len()];
+        if self.writer.is_on_disk() || !self.open_chunks.is_empty() {
+            self.finish_chunks(&mut outputs)
+                .map_err(TaskError::spill(&self.directory))?;
             return Ok(outputs);
         }
-        // Round-trip one value, so that an unreadable type shows on small inputs too.
-        if let Some(bucket) = self.values.iter().find(|bucket| !bucket.is_empty())
-            && encode_unchecked(&bucket[..1]).is_err()
-        {
-            warn_once(format!(
-                "{} cannot be read back, so the job fails if its rows exceed the memory budget: \
-                 derive rdd::Row for the type",
-                std::any::type_name::<T>()
-            ));
-        }
-        for (output, pieces) in outputs.iter_mut().zip(self.values.chunks_mut(self.pieces)) {
-            if pieces.iter().any(|piece| !piece.is_empty()) {
-                *output = (self.assemble)(pieces.iter_mut().map(take).collect());
+        for (output, pieces) in outputs.iter_mut().zip(self.buckets.chunks_mut(self.pieces)) {
+            if pieces.iter().any(|piece| !piece.values.is_empty()) {
+                *output = (self.assemble)(pieces.iter_mut().map(|it| take(it).values).collect());
             }
         }
         Ok(outputs)
     }
-}
 
-/// Sorts `(bucket, index)` pairs by bucket. This is a separate, non-generic function so that it is
-/// compiled only once.
-fn sort_by_bucket(mut order: Vec<(usize, usize)>) -> Vec<(usize, usize)> {
-    order.sort_by_key(|entry| entry.0);
-    order
+    fn finish_chunks(&mut self, outputs: &mut [Output]) -> io::Result<()> {
+        if self.open_chunks.is_empty() {
+            self.spill()?;
+        }
+        (0..self.open_chunks.len()).try_for_each(|bucket| self.end_chunk(bucket))?;
+        let location = take(&mut self.writer).finish()?;
+        for (output, block) in outputs.iter_mut().zip(take(&mut self.blocks)) {
+            if !block.chunks.is_empty() {
+                let chunked = ChunkedBlock::new(location.clone(), block.chunks);
+                *output = Output::chunked(chunked, self.pieces, block.spilled_bytes, self.assemble);
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -10,22 +10,19 @@ use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 
-use crate::data::Data;
+use crate::Row;
+use crate::row::encoding::Decoder;
 use crate::storage::batch::{Batcher, Target, prefix_length};
-use crate::storage::block::{
-    Block, BlockError, check, check_count, decode, has_positional_encoding, take_positional,
-    try_encode,
-};
+use crate::storage::block::{Block, BlockError, Verified, check, decode, encode};
 use crate::storage::task::Halt;
 
 /// The target size of a chunk, measured as the estimated in-memory size of its values.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
 
 /// The location of a chunk in its file or buffer.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Row)]
 pub(crate) struct Chunk {
     /// The subdivision of the block (a hash range or key range) that this chunk belongs to. It is 0
     /// unless the shuffle combines or sorts.
@@ -42,14 +39,14 @@ pub(crate) type ChunkSink<'a> = &'a mut dyn FnMut(usize, usize, &[u8]) -> io::Re
 pub(crate) type SharedPath = Arc<dyn AsRef<Path> + Send + Sync>;
 
 /// Encodes the values of one piece as chunks.
-pub(crate) fn encode_chunks<T: Data>(
+pub(crate) fn encode_chunks<T: Row>(
     piece: usize,
     mut values: &[T],
     sink: ChunkSink<'_>,
 ) -> io::Result<()> {
     while !values.is_empty() {
         let (chunk, rest) = values.split_at(prefix_length(values, CHUNK_BYTES));
-        sink(piece, chunk.len(), &try_encode(chunk)?)?;
+        sink(piece, chunk.len(), &encode(chunk))?;
         values = rest;
     }
     Ok(())
@@ -57,22 +54,25 @@ pub(crate) fn encode_chunks<T: Data>(
 
 /// Decodes a chunk in small batches, so that each batch can reuse the memory that the previous
 /// batch freed.
-pub(crate) fn decode_in_batches<T: Data>(
+pub(crate) fn decode_in_batches<T: Row>(
     bytes: &[u8],
     damaged: &dyn Fn(BlockError) -> Halt,
     mut target: Target<'_, T>,
 ) -> Result<(), Halt> {
-    if const { !std::mem::needs_drop::<T>() } || !has_positional_encoding(bytes) {
+    if !T::ALLOCATES {
         return target.send(decode(bytes).map_err(damaged)?);
     }
-    let (count, mut rest) = check(bytes).map_err(damaged)?;
-    check_count(count, rest).map_err(damaged)?;
+    let Verified { count, payload, .. } = check(bytes).map_err(damaged)?;
     let invalid = || damaged(BlockError::Payload { count });
+    let mut input = Decoder::new(payload);
+    if !input.may_hold::<T>(count) {
+        return Err(invalid());
+    }
     let mut out = Batcher::to(target);
     for _ in 0..count {
-        out.push(take_positional(&mut rest).map_err(|_| invalid())?)?;
+        out.push(T::decode(&mut input).ok_or_else(invalid)?)?;
     }
-    if rest.is_empty() {
+    if input.rest.is_empty() {
         out.flush()
     } else {
         Err(invalid())
@@ -204,11 +204,11 @@ impl ChunkedBlock {
     }
 
     /// Decodes a chunk. An I/O error is reported as a truncated block.
-    pub(crate) fn read<T: Data>(&self, chunk: &Chunk) -> Result<Vec<T>, BlockError> {
+    pub(crate) fn read<T: Row>(&self, chunk: &Chunk) -> Result<Vec<T>, BlockError> {
         decode(&self.bytes(chunk).unwrap_or_default())
     }
 
-    pub(crate) fn read_all<T: Data>(&self, piece: usize) -> Result<Vec<T>, BlockError> {
+    pub(crate) fn read_all<T: Row>(&self, piece: usize) -> Result<Vec<T>, BlockError> {
         let mut all = Vec::new();
         for chunk in self.chunks_of(piece) {
             all.append(&mut self.read(chunk)?);

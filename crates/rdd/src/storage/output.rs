@@ -8,14 +8,12 @@
 )]
 
 use std::io;
-use std::mem::needs_drop;
 use std::sync::Arc;
 
-use crate::data::Data;
-use crate::storage::block::{Block, HEADER_BYTES, try_encode};
+use crate::Row;
+use crate::row::total_size;
+use crate::storage::block::{Block, HEADER_BYTES, encode};
 use crate::storage::disk_block::{ChunkSink, ChunkedBlock, encode_chunks};
-use crate::storage::size::total_size;
-use crate::storage::skipped_fields::SkippedFields;
 
 /// The estimated fixed memory overhead of each stored output.
 const HANDLE_BYTES: usize = 256;
@@ -30,10 +28,9 @@ pub struct Output {
 
 trait Contents: Send + Sync {
     fn block(&self) -> Block;
-    fn encode(&self) -> io::Result<Vec<u8>>;
+    fn encode(&self) -> Vec<u8>;
     fn for_each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
     fn deep_size(&self) -> usize;
-    fn has_skipped_fields(&self, fields: &mut SkippedFields) -> bool;
     /// Returns the memory used by everything except decoded values, or `None` if the output is
     /// empty.
     fn overhead(&self) -> Option<usize>;
@@ -47,26 +44,26 @@ pub(crate) type AssembleFn<T> = fn(Vec<Vec<T>>) -> Output;
 
 impl Output {
     /// Creates an output from values.
-    pub fn of<T: Data>(values: Vec<T>) -> Self {
+    pub fn of<T: Row>(values: Vec<T>) -> Self {
         Self {
             bytes_shallow: size_of_val(values.as_slice()),
             contents: Arc::new(Values(Arc::new(values))),
         }
     }
 
-    pub(crate) fn single_piece<T: Data>(mut pieces: Vec<Vec<T>>) -> Self {
+    pub(crate) fn single_piece<T: Row>(mut pieces: Vec<Vec<T>>) -> Self {
         Self::of(pieces.remove(0))
     }
 
     /// Creates an output that is subdivided into pieces. Readers see it as a `Vec<Vec<T>>`.
-    pub(crate) fn pieces<T: Data>(pieces: Vec<Vec<T>>) -> Self {
+    pub(crate) fn pieces<T: Row>(pieces: Vec<Vec<T>>) -> Self {
         Self {
             bytes_shallow: pieces.iter().map(Vec::len).sum::<usize>() * size_of::<T>(),
             contents: Arc::new(Pieces(Arc::new(pieces))),
         }
     }
 
-    pub(crate) fn chunked<T: Data>(
+    pub(crate) fn chunked<T: Row>(
         block: ChunkedBlock,
         pieces: usize,
         deep_size: usize,
@@ -90,12 +87,8 @@ impl Output {
 
     /// Returns the output as an encoded block. If the output was spilled and its file is damaged,
     /// the returned block fails to decode.
-    ///
-    /// # Panics
-    ///
-    /// In the same cases as [`encode`](crate::internal::block::encode).
     pub fn bytes(&self) -> Vec<u8> {
-        self.try_bytes().unwrap_or_else(|error| panic!("{error}"))
+        self.contents.encode()
     }
 
     /// Returns the size of the values in memory, excluding data that they point to.
@@ -104,20 +97,8 @@ impl Output {
         self.bytes_shallow
     }
 
-    pub(crate) fn try_bytes(&self) -> io::Result<Vec<u8>> {
-        self.contents.encode()
-    }
-
     pub(crate) fn for_each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
         self.contents.for_each_chunk(sink)
-    }
-
-    /// Returns whether encoding would reset a field in these outputs of one task, and warns if so.
-    pub(crate) fn have_skipped_fields(outputs: &[Self]) -> bool {
-        let mut fields = SkippedFields::default();
-        outputs
-            .iter()
-            .any(|output| output.contents.has_skipped_fields(&mut fields))
     }
 
     /// Returns the estimated in-memory size of the values, even if they are currently on disk.
@@ -164,13 +145,13 @@ fn vector_overhead<T>(values: &Vec<T>) -> usize {
 
 struct Values<T>(Arc<Vec<T>>);
 
-impl<T: Data> Contents for Values<T> {
+impl<T: Row> Contents for Values<T> {
     fn block(&self) -> Block {
         Block::Values(self.0.clone())
     }
 
-    fn encode(&self) -> io::Result<Vec<u8>> {
-        try_encode(&self.0)
+    fn encode(&self) -> Vec<u8> {
+        encode(&self.0)
     }
 
     fn for_each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
@@ -181,28 +162,24 @@ impl<T: Data> Contents for Values<T> {
         total_size(&self.0)
     }
 
-    fn has_skipped_fields(&self, fields: &mut SkippedFields) -> bool {
-        fields.are_in(&self.0)
-    }
-
     fn overhead(&self) -> Option<usize> {
         (!self.0.is_empty()).then(|| vector_overhead(&self.0))
     }
 
     fn load(&self) -> Option<Output> {
-        needs_drop::<T>().then(|| Output::of(self.0.to_vec()))
+        T::ALLOCATES.then(|| Output::of(self.0.to_vec()))
     }
 }
 
 struct Pieces<T>(Arc<Vec<Vec<T>>>);
 
-impl<T: Data> Contents for Pieces<T> {
+impl<T: Row> Contents for Pieces<T> {
     fn block(&self) -> Block {
         Block::Values(self.0.clone())
     }
 
-    fn encode(&self) -> io::Result<Vec<u8>> {
-        try_encode(&self.0)
+    fn encode(&self) -> Vec<u8> {
+        encode(&self.0)
     }
 
     fn for_each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
@@ -216,17 +193,13 @@ impl<T: Data> Contents for Pieces<T> {
         self.0.iter().map(|piece| total_size(piece)).sum()
     }
 
-    fn has_skipped_fields(&self, fields: &mut SkippedFields) -> bool {
-        self.0.iter().any(|piece| fields.are_in(piece))
-    }
-
     fn overhead(&self) -> Option<usize> {
         let has_values = self.0.iter().any(|piece| !piece.is_empty());
         has_values.then(|| self.0.iter().map(vector_overhead).sum())
     }
 
     fn load(&self) -> Option<Output> {
-        needs_drop::<T>().then(|| Output::pieces(self.0.to_vec()))
+        T::ALLOCATES.then(|| Output::pieces(self.0.to_vec()))
     }
 }
 
@@ -237,17 +210,17 @@ struct ChunkedOutput<T> {
     assemble: AssembleFn<T>,
 }
 
-impl<T: Data> Contents for ChunkedOutput<T> {
+impl<T: Row> Contents for ChunkedOutput<T> {
     fn block(&self) -> Block {
         Block::Values(self.block.clone())
     }
 
-    fn encode(&self) -> io::Result<Vec<u8>> {
+    fn encode(&self) -> Vec<u8> {
         match self.load() {
-            Some(output) => output.try_bytes(),
+            Some(output) => output.bytes(),
             // Return an invalid block, so that the reader reports a fetch failure and the output is
             // recomputed.
-            None => Ok(vec![0; HEADER_BYTES]),
+            None => vec![0; HEADER_BYTES],
         }
     }
 
@@ -260,10 +233,6 @@ impl<T: Data> Contents for ChunkedOutput<T> {
 
     fn deep_size(&self) -> usize {
         self.deep_size
-    }
-
-    fn has_skipped_fields(&self, _: &mut SkippedFields) -> bool {
-        false
     }
 
     fn overhead(&self) -> Option<usize> {

@@ -1,35 +1,27 @@
 //! Sorted runs on disk, for external sorting and aggregation. A run is a sequence of checksummed
-//! blocks, each preceded by its length as a little-endian `u32`. The length 0 stands for a block
-//! that has skipped fields, and is therefore kept in memory.
+//! blocks, each preceded by its length as a little-endian `u32`.
 
-use std::any::Any;
 use std::cmp::Ordering;
-use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
 use tempfile::TempPath;
 
-use crate::data::Data;
+use crate::Row;
 use crate::storage::batch::Batcher;
 use crate::storage::block::{BlockError, decode};
 use crate::storage::disk_block::{CHUNK_BYTES, encode_chunks};
-use crate::storage::skipped_fields::SkippedFields;
 use crate::storage::task::{Halt, TaskError};
 
 /// The comparison function by which runs are sorted.
 pub(crate) type CompareFn<'a, T> = &'a dyn Fn(&T, &T) -> Ordering;
 type ElementSink<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
 
-/// A run's file, and each `Vec<T>` that is kept in memory.
-type Run = (TempPath, Vec<Box<dyn Any>>);
-
 /// Sorted runs in temporary files.
 pub(crate) struct Runs {
     directory: PathBuf,
-    files: Vec<Run>,
-    skipped_fields: SkippedFields,
+    files: Vec<TempPath>,
     /// Number of elements in all runs, to detect a file that is truncated at a block boundary.
     elements: u64,
     /// The memory budget for merging. A merge holds one block of each input run in memory.
@@ -42,7 +34,6 @@ impl Runs {
         Self {
             directory,
             files: Vec::new(),
-            skipped_fields: SkippedFields::default(),
             elements: 0,
             limit,
             largest_block: CHUNK_BYTES,
@@ -54,7 +45,7 @@ impl Runs {
     }
 
     /// Writes sorted values as a new run.
-    pub(crate) fn add<T: Data>(&mut self, values: &[T]) -> Result<(), Halt> {
+    pub(crate) fn add<T: Row>(&mut self, values: &[T]) -> Result<(), Halt> {
         let mut file = self.create()?;
         self.elements += values.len() as u64;
         self.append(&mut file, values)
@@ -67,18 +58,11 @@ impl Runs {
         let (file, path) = file
             .map_err(TaskError::spill(&self.directory))?
             .into_parts();
-        self.files.push((path, Vec::new()));
+        self.files.push(path);
         Ok(file)
     }
 
-    fn append<T: Data>(&mut self, file: &mut File, values: &[T]) -> Result<(), Halt> {
-        if self.skipped_fields.are_in(values) {
-            let (_, kept) = self.files.last_mut().expect("the run of `file`");
-            kept.push(Box::new(values.to_vec()));
-            return Ok(file
-                .write_all(&[0; 4])
-                .map_err(TaskError::spill(&self.directory))?);
-        }
+    fn append<T: Row>(&mut self, file: &mut File, values: &[T]) -> Result<(), Halt> {
         let written = encode_chunks(0, values, &mut |_, _, block| {
             self.largest_block = self.largest_block.max(block.len());
             let length = u32::try_from(block.len()).or(Err(io::ErrorKind::FileTooLarge))?;
@@ -90,7 +74,7 @@ impl Runs {
 
     /// Merges the runs, passes the elements to `each` in order, and deletes the runs. Ties go to
     /// the earlier run, so the merge is stable.
-    pub(crate) fn merge<T: Data>(
+    pub(crate) fn merge<T: Row>(
         &mut self,
         compare: CompareFn<'_, T>,
         each: ElementSink<'_, T>,
@@ -98,7 +82,7 @@ impl Runs {
         // Cap the fan-in to limit the number of open files.
         let fan_in = (self.limit / self.largest_block).clamp(8, 64);
         while self.files.len() > fan_in {
-            for group in std::mem::take(&mut self.files).chunks_mut(fan_in) {
+            for group in std::mem::take(&mut self.files).chunks(fan_in) {
                 let mut file = self.create()?;
                 let mut append = |batch: Vec<T>| self.append(&mut file, &batch);
                 let mut out = Batcher::large(&mut append);
@@ -107,7 +91,7 @@ impl Runs {
             }
         }
         let expected = std::mem::take(&mut self.elements);
-        if merge_files(&mut std::mem::take(&mut self.files), compare, each)? != expected {
+        if merge_files(&std::mem::take(&mut self.files), compare, each)? != expected {
             let error = io::Error::new(io::ErrorKind::UnexpectedEof, "a sorted run is truncated");
             return Err(TaskError::spill(&self.directory)(error).into());
         }
@@ -116,21 +100,15 @@ impl Runs {
 }
 
 /// Merges `files` in a single pass, and returns the number of elements.
-fn merge_files<T: Data>(
-    files: &mut [Run],
+fn merge_files<T: Row>(
+    files: &[TempPath],
     compare: CompareFn<'_, T>,
     each: ElementSink<'_, T>,
 ) -> Result<u64, Halt> {
     let mut readers = Vec::new();
-    for (path, kept) in &mut *files {
-        let file = File::open(&path).map_err(TaskError::spill(path))?;
-        let mut reader = RunReader::<T, _>::new(file, path.to_path_buf());
-        for block in kept.drain(..) {
-            reader
-                .kept
-                .push_back(*block.downcast().expect("runs have one type"));
-        }
-        readers.push(reader);
+    for path in files {
+        let file = File::open(path).map_err(TaskError::spill(path))?;
+        readers.push(RunReader::<T, _>::new(file, path.to_path_buf()));
     }
     // The next element of each run, in descending order so that `pop` yields the smallest.
     let mut heads = Vec::new();
@@ -160,18 +138,16 @@ pub struct RunReader<T, R> {
     from: R,
     path: PathBuf,
     block: std::vec::IntoIter<T>,
-    kept: VecDeque<Vec<T>>,
     is_finished: bool,
 }
 
-impl<T: Data, R: Read> RunReader<T, R> {
+impl<T: Row, R: Read> RunReader<T, R> {
     /// Creates a reader for the run in `from`. `path` is used only in error messages.
     pub fn new(from: R, path: PathBuf) -> Self {
         Self {
             from,
             path,
             block: Vec::new().into_iter(),
-            kept: VecDeque::new(),
             is_finished: false,
         }
     }
@@ -191,9 +167,6 @@ impl<T: Data, R: Read> RunReader<T, R> {
             }
         }
         let length = u32::from_le_bytes(length);
-        if length == 0 && !self.kept.is_empty() {
-            return Ok(self.kept.pop_front());
-        }
         // Preallocate at most one chunk, because `length` may be corrupt.
         let mut bytes = Vec::with_capacity(CHUNK_BYTES.min(length as usize));
         self.from
@@ -205,7 +178,7 @@ impl<T: Data, R: Read> RunReader<T, R> {
     }
 }
 
-impl<T: Data, R: Read> Iterator for RunReader<T, R> {
+impl<T: Row, R: Read> Iterator for RunReader<T, R> {
     type Item = Result<T, TaskError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -22,7 +22,12 @@ impl SharedValues {
         key: (RddId, u64),
         build: impl FnOnce() -> Result<T, E>,
     ) -> Result<Arc<T>, E> {
-        let slot = self.0.lock().entry(key).or_default().clone();
+        let slot = {
+            let mut slots = self.0.lock();
+            // A job with many stages would otherwise keep the tables of all of them.
+            slots.retain(|(_, version), slot| *version == key.1 || is_in_use(slot));
+            slots.entry(key).or_default().clone()
+        };
         let mut slot = slot.lock();
         let value = match &*slot {
             Some(value) => value.clone(),
@@ -30,4 +35,13 @@ impl SharedValues {
         };
         Ok(value.downcast().expect("a dataset shares one type"))
     }
+}
+
+fn is_in_use(slot: &Arc<Slot>) -> bool {
+    // A task that has locked the slot has a clone of it, so the second test does not wait.
+    Arc::strong_count(slot) > 1
+        || slot
+            .lock()
+            .as_ref()
+            .is_some_and(|it| Arc::strong_count(it) > 1)
 }

@@ -245,8 +245,8 @@ impl BlockStore {
     }
 
     fn store_in_memory(&self, output: &Output, reservation: Reservation) -> StoredBlock {
-        // Size estimates miss spare capacity, which can double the size of a string. Removing it
-        // requires a copy, so compact only once a significant part of the budget is in use.
+        // Spare capacity can double the size of a string. Removing it requires a copy, so
+        // compact only once a significant part of the budget is in use.
         let compact = self.used() > self.budget / 8 || is_on_disk(&output.block());
         let output = if compact {
             output.compacted()
@@ -263,12 +263,8 @@ impl BlockStore {
         }
     }
 
-    /// Writes outputs to one file, unless that would reset a field.
+    /// Writes outputs to one file.
     fn write(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
-        if Output::have_skipped_fields(outputs) {
-            let blocks = outputs.iter().map(Output::block);
-            return Ok(blocks.map(StoredBlock::Uncounted).collect());
-        }
         let (mut file, path) = temporary_file(&self.directory)?;
         let (ends, path) = (block_file::write(&mut file, outputs)?, Arc::new(path));
         let blocks = (0..ends.len()).map(|index| {
@@ -345,7 +341,7 @@ mod tests {
     #[test]
     fn persisted_blocks_are_compacted_above_an_eighth_of_the_budget() {
         let directory = tempfile::tempdir().unwrap();
-        let store = BlockStore::new(directory.path(), 8 * 48);
+        let store = BlockStore::new(directory.path(), 8 * 200);
         for (partition, capacity) in [(0, 99), (1, 0)] {
             let output = Output::of(vec![String::with_capacity(99)]);
             store.cache((RddId(0), partition), MemoryOnly, &output, vec![0]);

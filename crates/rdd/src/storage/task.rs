@@ -257,13 +257,6 @@ impl TaskError {
         }
     }
 
-    pub(crate) fn encoding(source: io::Error) -> Self {
-        Self::Storage {
-            name: "a block".to_owned(),
-            source,
-        }
-    }
-
     pub(crate) fn spill(path: &Path) -> impl Fn(io::Error) -> Self {
         move |source| Self::Spill {
             path: path.to_owned(),

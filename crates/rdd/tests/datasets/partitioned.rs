@@ -4,13 +4,11 @@ use std::fs;
 use std::sync::Arc;
 
 use rdd::{Context, Location, ThreadOptions, Threads};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 use tempfile::tempdir;
 
 use super::{Format, LocateFn, assert_fails};
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, rdd::Row, serde::Deserialize)]
 struct Visit {
     id: i64,
     town: Option<String>,
@@ -82,7 +80,22 @@ fn rows_may_exceed_the_budget() {
 fn directories_have_the_names_of_hive_and_files_omit_their_columns() {
     let (context, directory) = (Context::local(1).unwrap(), tempdir().unwrap());
     let path = directory.path().join("out");
-    let rows = context.parallelize([json!({"a": "1/2 12:00", "b": null, "c": true, "d": 1})], 2);
+    #[derive(Clone, rdd::Row)]
+    struct Columns {
+        a: String,
+        b: Option<u8>,
+        c: bool,
+        d: u8,
+    }
+    let rows = context.parallelize(
+        [Columns {
+            a: "1/2 12:00".into(),
+            b: None,
+            c: true,
+            d: 1,
+        }],
+        2,
+    );
     rows.save_as_json_lines(Location::from(&path).partition_by(["c", "a", "b"]))
         .unwrap();
     let part = "c=true/a=1%2F2 12%3A00/b=__HIVE_DEFAULT_PARTITION__/part-00001.jsonl";
@@ -97,27 +110,39 @@ fn unsuitable_columns_are_refused() {
         |names: &str| Location::from(directory.path().join("out")).partition_by(names.split(' '));
     let rows = context.parallelize(visits(1), 1);
     for (names, expected) in [
-        ("dya", "dya is missing"),
+        ("dya", "dya is no field"),
         ("day day", "twice"),
         ("a/b", "cannot name"),
         ("id town day", "no column is left"),
     ] {
         assert_fails(rows.save_as_csv(by(names)), expected);
     }
-    for (row, expected) in [
-        (json!([1, 2]), "needs named columns"),
-        (json!({"a": 0.5}), "is not text"),
-        (json!({"a": [1]}), "is not text"),
-        (
-            json!({"a": "__HIVE_DEFAULT_PARTITION__"}),
-            "stands for null",
-        ),
-    ] {
-        assert_fails(
-            context.parallelize([row], 1).save_as_json_lines(by("a")),
-            expected,
-        );
+    #[derive(Clone, rdd::Row)]
+    struct Odd {
+        float: f64,
+        list: Vec<u8>,
+        text: String,
     }
+    let text = "__HIVE_DEFAULT_PARTITION__".to_owned();
+    let odd = context.parallelize(
+        [Odd {
+            float: 0.5,
+            list: vec![1],
+            text,
+        }],
+        1,
+    );
+    for (name, expected) in [
+        ("float", "is a float"),
+        ("list", "no single value"),
+        ("text", "stands for null"),
+    ] {
+        assert_fails(odd.save_as_json_lines(by(name)), expected);
+    }
+    assert_fails(
+        context.parallelize([(1, 2)], 1).save_as_json_lines(by("a")),
+        "needs named columns",
+    );
     assert_fails(Format::Csv.read::<Visit>(by("day")), "is for saving");
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
 }

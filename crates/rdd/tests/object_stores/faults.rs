@@ -42,13 +42,13 @@ fn start() -> (Server, Objects) {
 
 fn save(objects: &Objects) -> Result<(), JobError> {
     let letters = Context::local(2).unwrap().parallelize(['a', 'b'], 2);
-    letters.save_as_text_objects(objects, "out")
+    letters.save_as_text_file(objects.location("out"))
 }
 
 fn read(objects: &Objects, name: &str) -> Result<Vec<String>, JobError> {
     Context::local(2)
         .unwrap()
-        .text_object(objects, name, 1)
+        .text_file(objects.location(name), 1)
         .collect()
 }
 

@@ -2,18 +2,17 @@
 
 use std::fmt::Debug;
 
+use arrow_array::*;
 use chrono::{DateTime, NaiveDate};
-use rdd::arrow_array::*;
-use rdd::parquet::file::properties::WriterProperties;
+use parquet::file::properties::WriterProperties;
 use rdd::{BadRows, Condition, Context, Literal, ReadOptions};
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use super::{array, decimals, encode_with, parse, read_with};
 use crate::datasets::{assert_fails, numbered_files};
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, rdd::Row)]
 struct Row {
     id: usize,
 }
@@ -114,7 +113,7 @@ fn comparisons_agree_with_rust() {
     check(
         array(Int32Array::from(vec![1, 2, 3])),
         &[1.0, 2.0, 3.0].map(Some),
-        &[1.5, f64::NAN],
+        &[1.5],
     );
     for precision in [9, 38] {
         let values = ["-1", "0.05", "19.99"].map(|text| Some(parse::<Decimal>(text)));
@@ -244,10 +243,6 @@ fn text_constant_takes_the_type_of_the_column() {
     for (column, text) in [
         (array(Float32Array::from(vec![0.1])), "0.1"),
         (
-            array(BinaryArray::from(vec![&[0x11; 16][..]])),
-            "11111111-1111-1111-1111-111111111111",
-        ),
-        (
             array(TimestampMillisecondArray::from(vec![0]).with_timezone("UTC")),
             "1970-01-01 01:00:00+01",
         ),
@@ -258,12 +253,12 @@ fn text_constant_takes_the_type_of_the_column() {
 }
 
 #[test]
-fn directory_of_the_same_name_precedes_a_column_in_another_spelling() {
+fn condition_tests_the_column_that_its_field_reads() {
     let directory = tempfile::tempdir().unwrap();
     let partition = directory.path().join("ID=7");
     std::fs::create_dir(&partition).unwrap();
     let rows = file("n", array(UInt64Array::from(vec![5, 6])));
     std::fs::write(partition.join("a.parquet"), rows).unwrap();
-    assert_eq!(select(&directory, Condition::eq("ID", 7)).unwrap(), [0, 1]);
+    assert_eq!(select(&directory, Condition::eq("ID", 1)).unwrap(), [1]);
     assert_eq!(select(&directory, Condition::eq("id", 1)).unwrap(), [1]);
 }

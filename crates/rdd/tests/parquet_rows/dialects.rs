@@ -1,11 +1,9 @@
 //! Dates and timestamps have the meaning that their writer gave them.
 
+use arrow_array::{ArrayRef, Date32Array, TimestampMillisecondArray, TimestampNanosecondArray};
 use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
-use rdd::arrow_array::{
-    ArrayRef, Date32Array, TimestampMillisecondArray, TimestampNanosecondArray,
-};
-use rdd::parquet::file::metadata::KeyValue;
-use rdd::parquet::file::properties::WriterProperties;
+use parquet::file::metadata::KeyValue;
+use parquet::file::properties::WriterProperties;
 use rdd::{Condition, ReadOptions};
 
 use super::{array, encode_with, parse, read_files, read_with};
@@ -57,7 +55,7 @@ fn early_timestamps_of_spark_are_refused() {
     let files = from_spark("legacyDateTime", "", array(times));
     assert_fails(
         read_files::<(DateTime<Utc>,)>(&files),
-        "row 2: column x: so early",
+        "row 2: column 0: so early",
     );
     assert_eq!(read_files(&files), Ok(vec![(0,), (early,)]));
 }

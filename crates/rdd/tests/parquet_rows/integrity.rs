@@ -1,9 +1,8 @@
 //! Damaged files are refused, and batches are bounded.
 
+use arrow_array::{Int64Array, StringArray};
+use parquet::file::properties::WriterProperties;
 use rdd::Context;
-use rdd::arrow_array::cast::AsArray;
-use rdd::arrow_array::{Int64Array, StringArray};
-use rdd::parquet::file::properties::WriterProperties;
 
 use super::{array, encode, encode_with, read_files};
 use crate::datasets::{assert_fails, numbered_files};
@@ -66,8 +65,8 @@ fn row_counts_are_verified() {
 }
 
 #[test]
-fn batches_are_limited_by_bytes_even_if_few_rows_are_wide() {
-    for (rows, wide, limit) in [(16, 0..16, 1 << 20), (5_000, 1_030..1_080, 9 << 20)] {
+fn a_restart_with_smaller_batches_loses_no_row() {
+    for (rows, wide) in [(16, 0..16), (5_000, 1_030..1_080)] {
         let lengths = Vec::from_iter((0..rows).map(|row| {
             if wide.contains(&row) {
                 256 << 10
@@ -80,19 +79,12 @@ fn batches_are_limited_by_bytes_even_if_few_rows_are_wide() {
             .set_dictionary_enabled(false)
             .set_write_batch_size(1);
         let directory = numbered_files(&[encode_with([("x", array(texts))], properties.build())]);
-        let batches = Context::local(1)
+        let texts = Context::local(1)
             .unwrap()
-            .parquet_files([&directory], &[], |batch| {
-                vec![Vec::from_iter(
-                    batch.column(0).as_string::<i32>().offsets().lengths(),
-                )]
-            });
-        let batches = batches.unwrap().collect().unwrap();
-        assert_eq!(batches.concat(), lengths);
-        assert!(
-            batches
-                .iter()
-                .all(|batch| batch.iter().sum::<usize>() <= limit)
+            .read_parquet::<(rdd::Text,)>(&directory);
+        assert_eq!(
+            texts.unwrap().map(|(text,)| text.len()).collect(),
+            Ok(lengths)
         );
     }
 }

@@ -6,19 +6,18 @@ use std::process::Command;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use rdd::{ColumnType, Context, ParquetFormat, ReadOptions, TimeUnit};
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use uuid::Uuid;
 
 use super::read_with;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, rdd::Row, serde::Deserialize)]
 struct Item {
     day: Option<NaiveDate>,
     price: Option<Decimal>,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, rdd::Row, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Row {
     flag: Option<bool>,

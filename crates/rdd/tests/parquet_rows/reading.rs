@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use arrow_array::types::Int32Type;
+use arrow_array::*;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, Utc};
-use rdd::arrow_array::types::Int32Type;
-use rdd::arrow_array::*;
-use rdd::{Context, Data};
+use rdd::{Context, Row};
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
 
-use super::{Flattened, array, decimals, encode, parse, read_files};
+use super::{array, decimals, encode, parse, read_files};
 use crate::datasets::{assert_fails, numbered_files};
 
-fn value<T: Data>(column: ArrayRef) -> Result<T, String> {
+fn value<T: Row>(column: ArrayRef) -> Result<T, String> {
     Ok(read_files::<(T,)>(&[encode([("x", column)])])?
         .pop()
         .unwrap()
@@ -21,8 +20,10 @@ fn value<T: Data>(column: ArrayRef) -> Result<T, String> {
 }
 
 #[track_caller]
-fn assert_refused<T: Data + Debug>(column: ArrayRef, cause: &str) {
-    assert_fails(value::<T>(column), &format!("00: row 1: column x: {cause}"));
+fn assert_refused<T: Row + Debug>(column: ArrayRef, cause: &str) {
+    let result = value::<T>(column);
+    assert_fails(result.as_ref(), "00: row 1: column 0");
+    assert_fails(result, cause);
 }
 
 fn integer(value: i64) -> ArrayRef {
@@ -43,13 +44,13 @@ fn numbers_convert_if_they_fit() {
     assert_eq!(value(float(7.0)), Ok(7u8));
     assert_eq!(value(float(0.1)), Ok(0.1f32));
     assert_eq!(value(float(f64::INFINITY)), Ok(f32::INFINITY));
-    assert_refused::<f32>(float(1e300), "1e300 does not fit f32");
-    assert_refused::<f32>(float(1e-300), "1e-300 does not fit f32");
-    assert_refused::<f32>(integer(16_777_217), "16777217 does not");
-    assert_refused::<f64>(integer(i64::MAX), "9223372036854775807 does not");
-    assert_refused::<u8>(integer(-1), "-1 does not");
-    assert_refused::<u8>(float(7.5), "7.5 does not");
-    assert_refused::<u8>(float(f64::NAN), "NaN does not");
+    assert_refused::<f32>(float(1e300), "is not a valid f32");
+    assert_refused::<f32>(float(1e-300), "is not a valid f32");
+    assert_refused::<f32>(integer(16_777_217), "16777217\" is not");
+    assert_refused::<f64>(integer(i64::MAX), "9223372036854775807\" is not");
+    assert_refused::<u8>(integer(-1), "-1\" is not");
+    assert_refused::<u8>(float(7.5), "7.5\" is not");
+    assert_refused::<u8>(float(f64::NAN), "NaN\" is not");
     assert_refused::<i64>(array(UInt64Array::from(vec![u64::MAX])), "1844");
 }
 
@@ -64,15 +65,14 @@ fn decimals_keep_their_digits_in_every_stored_width() {
             value::<Decimal>(cents(-1950)).unwrap().to_string(),
             "-19.50"
         );
-        assert_refused::<u8>(cents(1999), "19.99 does not");
+        assert_refused::<u8>(cents(1999), "19.99\" is not");
     }
     let text = |text: &str| array(StringArray::from(vec![text]));
-    assert_eq!(value(text("1_000")), Ok(Decimal::from(1000)));
     assert_refused::<Decimal>(text(&format!("0.{:030}", 1)), "\"0.0");
     let long = |last| decimals(&[10i128.pow(37) + last], 38, 30);
     assert_eq!(value(long(0)), Ok(Decimal::from(10_000_000)));
     assert_eq!(value(long(1)), Ok(1e7f64));
-    assert_refused::<Decimal>(long(1), "10000000.000000000000000000000000000001 does not");
+    assert_refused::<Decimal>(long(1), "10000000.000000000000000000000000000001\" is not");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn binary_columns_are_text_if_they_are_utf8() {
 
 #[test]
 fn nested_values_follow_the_rules_of_rows() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct User<T> {
         user_id: T,
     }
@@ -97,7 +97,7 @@ fn nested_values_follow_the_rules_of_rows() {
         Ok(User::<Option<i32>> { user_id: None })
     );
     assert_eq!(value(null.clone()), Ok(None::<User<i32>>));
-    assert_refused::<User<i32>>(null, "column userId: the value is null");
+    assert_refused::<User<i32>>(null, "user_id: there is no value");
     let list = |list| {
         array(ListArray::from_iter_primitive::<
             Int32Type,
@@ -106,19 +106,17 @@ fn nested_values_follow_the_rules_of_rows() {
         >([list]))
     };
     assert_eq!(value(list(None)), Ok(Vec::<u8>::new()));
-    assert_refused::<Vec<u8>>(list(Some(vec![None])), "the value is null");
-    assert_refused::<[u8; 1]>(list(Some(vec![Some(1); 2])), "invalid length 2");
+    assert_refused::<Vec<u8>>(list(Some(vec![None])), "there is no value");
+    assert_refused::<[u8; 1]>(list(Some(vec![Some(1); 2])), "must have 1 elements");
 }
 
 #[test]
 fn timestamps_of_mixed_units_are_equal_or_refused() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Event<T> {
-        #[serde(alias = "time")]
+        #[row(alias = "time")]
         at: T,
     }
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Seconds(#[serde(with = "chrono::serde::ts_seconds")] DateTime<Utc>);
     let coarse = array(TimestampMillisecondArray::from(vec![1_700_000_000_000]));
     let fine = array(TimestampMicrosecondArray::from(vec![1_700_000_000_000_000]));
     // From `date -u -d @1700000000`.
@@ -126,10 +124,9 @@ fn timestamps_of_mixed_units_are_equal_or_refused() {
     for name in ["at", "AT", "time"] {
         let columns = [("at", coarse.clone()), (name, fine.clone())];
         let files = columns.clone().map(|column| encode([column]));
-        let conflict = "column at: it counts milliseconds here, but microseconds in";
+        let conflict = "counts microseconds here, but milliseconds in";
         assert_eq!(read_files(&files), Ok(vec![Event { at }; 2]));
         assert_fails(read_files::<Event<i64>>(&files), conflict);
-        assert_fails(read_files::<Flattened<Event<i64>>>(&files), conflict);
         let files = columns.clone().map(|(name, column)| {
             encode([
                 ("day", array(Date32Array::from(vec![0]))),
@@ -145,12 +142,11 @@ fn timestamps_of_mixed_units_are_equal_or_refused() {
         assert_fails(read_files::<Event<Option<Event<i64>>>>(&files), conflict);
     }
     assert_eq!(value(coarse), Ok(1_700_000_000_000i64));
-    assert_eq!(value(fine.clone()), Ok(Seconds(at.and_utc())));
     assert_refused::<DateTime<Utc>>(fine.clone(), "a local timestamp");
-    assert_refused::<NaiveDate>(fine, "2023-11-14T22:13:20 does not fit a date");
+    assert_refused::<NaiveDate>(fine, "is not a valid date");
     assert_refused::<NaiveDate>(
         array(Date32Array::from(vec![i32::MAX])),
-        "2147483647 does not",
+        "is not a valid NaiveDate",
     );
 }
 
@@ -162,34 +158,19 @@ fn durations_of_mixed_units_are_refused() {
     ]
     .map(|column| encode([("a", nested("b", integer(7)).slice(0, 1)), ("x", column)]));
     assert_eq!(read_files(&files[1..]), Ok(vec![((7,), 1000)]));
-    let conflict = "column x: it counts seconds here, but milliseconds in";
+    let conflict = "counts milliseconds here, but seconds in";
     assert_fails(read_files::<((u8,), i64)>(&files), conflict);
     assert_fails(read_files::<((u8,), f64)>(&files), conflict);
 }
 
 #[test]
-fn attributes_of_serde_apply() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+fn aliases_and_defaults_apply() {
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Plain {
-        #[serde(alias = "b")]
+        #[row(alias = "b")]
         a: u8,
-        #[serde(default)]
+        #[row(default)]
         c: u8,
-    }
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct Flat<T> {
-        b: u8,
-        #[serde(flatten)]
-        rest: BTreeMap<String, T>,
-    }
-    fn flat<T: Clone>(day: T) -> Vec<Flat<T>> {
-        vec![
-            Flat {
-                b: 1,
-                rest: [("day".into(), day)].into()
-            };
-            2
-        ]
     }
     let files = [encode([
         ("day", array(Date32Array::from(vec![31; 2]))),
@@ -199,49 +180,17 @@ fn attributes_of_serde_apply() {
     let options = rdd::ReadOptions::default().may_be_absent(["c"]);
     let plain = super::read_with(numbered_files(&files).path(), &options);
     assert_eq!(plain, Ok(vec![Plain { a: 1, c: 0 }; 2]));
-    assert_eq!(read_files(&files), Ok(flat(31)));
-    assert_eq!(
-        read_files(&files),
-        Ok(flat::<NaiveDate>(parse("1970-02-01")))
-    );
     let both = encode(["a", "b", "c"].map(|name| (name, integer(1))));
-    assert_fails(read_files::<Plain>(&[both]), "two columns for the field a");
+    assert_fails(read_files::<Plain>(&[both]), "two columns");
 }
 
-#[test]
-fn a_custom_visitor_of_a_known_type_is_called() {
-    struct NextDay;
-    impl serde::de::Visitor<'_> for NextDay {
-        type Value = NaiveDate;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a date")
-        }
-
-        fn visit_str<E>(self, text: &str) -> Result<NaiveDate, E> {
-            Ok(parse::<NaiveDate>(text).succ_opt().unwrap())
-        }
-    }
-    fn next_day<'de, D: serde::Deserializer<'de>>(value: D) -> Result<NaiveDate, D::Error> {
-        value.deserialize_str(NextDay)
-    }
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct End(#[serde(deserialize_with = "next_day")] NaiveDate);
-    assert_eq!(
-        value(array(Date32Array::from(vec![0]))),
-        Ok(End(parse("1970-01-02")))
-    );
-}
-
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, rdd::Row)]
 struct Field<T> {
     x: T,
 }
 
-type FlatField<T> = Flattened<Field<T>>;
-
 /// Reads a JSON value as the column `x` of JSON, of CSV and of a directory.
-fn from_text<T: Data>(json: &str) -> [Result<T, rdd::JobError>; 3] {
+fn from_text<T: Row>(json: &str) -> [Result<T, Box<dyn std::error::Error>>; 3] {
     let (context, root) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
     let directory = root
         .path()
@@ -255,18 +204,18 @@ fn from_text<T: Data>(json: &str) -> [Result<T, rdd::JobError>; 3] {
         context.read_csv(&csv),
         context.read_json_lines(&root),
     ]
-    .map(|rows| Ok(rows.unwrap().collect()?.remove(0)))
+    .map(|rows| Ok(rows?.collect()?.remove(0)))
 }
 
 #[track_caller]
-fn assert_text<T: Data + Debug + PartialEq>(json: &str, x: &T) {
+fn assert_text<T: Row + Debug + PartialEq>(json: &str, x: &T) {
     for row in from_text::<Field<T>>(json) {
         assert_eq!(row.unwrap().x, *x);
     }
 }
 
 #[track_caller]
-fn assert_text_refused<T: Data + Debug>(json: &str, cause: &str) {
+fn assert_text_refused<T: Row + Debug>(json: &str, cause: &str) {
     for row in from_text::<T>(json) {
         assert_fails(row, cause);
     }
@@ -289,7 +238,7 @@ fn numbers_in_text_are_exact_or_refused() {
         "9.0000000000000000000000000001",
         "\"12345678901234567890.123456789012345678\"",
     ] {
-        assert_text_refused::<Field<Decimal>>(text, "does not fit Decimal");
+        assert_text_refused::<Field<Decimal>>(text, "is not a valid Decimal");
     }
     let [similar, ..] = from_text::<Field<Vec<Decimal>>>("[1.000000000000000001,1.0]");
     assert_eq!(
@@ -299,48 +248,23 @@ fn numbers_in_text_are_exact_or_refused() {
     assert_text_refused::<Field<f32>>("1e300", "line");
     let [json, csv, _] = from_text::<Field<f32>>("-Infinity");
     assert_fails(json, "JSON has no NaN");
-    assert_eq!(
-        csv,
-        Ok(Field {
-            x: f32::NEG_INFINITY
-        })
-    );
-}
-
-#[test]
-fn flatten_changes_no_number() {
-    assert_text_refused::<FlatField<f32>>("1.0e300", "does not fit f32");
-    assert_text_refused::<FlatField<Decimal>>("1.123456789012345678", "would be rounded");
-    for text in ["1.0e300", "1.123456789012345678"] {
-        for row in from_text::<FlatField<f64>>(text) {
-            assert_eq!(row.unwrap().inner, Field { x: parse(text) });
-        }
-    }
-    let files = [encode([("x", float(1e300))])];
-    assert_fails(
-        read_files::<FlatField<f32>>(&files),
-        "1e300 does not fit f32",
-    );
-    assert_eq!(
-        read_files::<FlatField<f64>>(&files).unwrap()[1].inner,
-        Field { x: 1e300 }
-    );
+    assert_eq!(csv.unwrap().x, f32::NEG_INFINITY);
 }
 
 #[test]
 fn dates_in_text_may_follow_sql_but_need_a_century() {
     assert_text("\"1970-01-01 00:00:00\"", &DateTime::UNIX_EPOCH.naive_utc());
     assert_text("\"1970-01-01 01:00:00+01\"", &DateTime::UNIX_EPOCH);
-    let cause = "\"31-12-24\" is no date";
+    let cause = "\"31-12-24\" is not a valid date";
     assert_text_refused::<Field<NaiveDate>>("\"31-12-24\"", cause);
     assert_refused::<NaiveDate>(array(StringArray::from(vec!["31-12-24"])), cause);
 }
 
 #[test]
 fn undecoded_types_are_refused() {
-    use rdd::parquet::arrow::arrow_writer::{ArrowWriter, ArrowWriterOptions};
-    use rdd::parquet::basic::{LogicalType, Repetition, Type as Physical};
-    use rdd::parquet::schema::types::{SchemaDescriptor, Type};
+    use parquet::arrow::arrow_writer::{ArrowWriter, ArrowWriterOptions};
+    use parquet::basic::{LogicalType, Repetition, Type as Physical};
+    use parquet::schema::types::{SchemaDescriptor, Type};
 
     assert_refused::<String>(
         array(IntervalYearMonthArray::from(vec![1])),
@@ -386,16 +310,4 @@ fn spill_keeps_the_seconds_of_an_offset() {
     for _ in 0..2 {
         assert_eq!(rows.collect().unwrap(), [(1, vec![time])]);
     }
-}
-
-#[test]
-fn nan_does_not_become_a_null_of_json() {
-    type Rest<T> = Flattened<BTreeMap<String, T>>;
-    assert_refused::<serde_json::Value>(float(f64::NAN), "JSON has no NaN");
-    let files = [encode([("x", float(f64::INFINITY))])];
-    assert_fails(
-        read_files::<Rest<serde_json::Value>>(&files),
-        "JSON has no inf",
-    );
-    assert!(read_files::<Rest<f64>>(&files).unwrap()[0].inner["x"].is_infinite());
 }

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::IpAddr;
-use std::num::NonZeroU8;
 
+use arrow_array::*;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
+use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use rdd::TimeUnit::{Microseconds, Milliseconds, Nanoseconds};
-use rdd::arrow_array::*;
-use rdd::parquet::arrow::arrow_reader::ParquetRecordBatchReader;
-use rdd::{ColumnType, Context, Data, JobError, ParquetFormat};
+use rdd::{ColumnType, Context, JobError, ParquetFormat, Row};
 use rust_decimal::Decimal;
-use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{array, decimals, parse, read_files};
@@ -23,7 +21,7 @@ const CENTS: ColumnType = ColumnType::Decimal {
 };
 const UUID: &str = "11111111-1111-1111-1111-111111111111";
 
-fn save<T: Data>(rows: &[T], types: &[(&str, ColumnType)]) -> Result<Vec<u8>, JobError> {
+fn save<T: Row>(rows: &[T], types: &[(&str, ColumnType)]) -> Result<Vec<u8>, JobError> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("out");
     let format = types
@@ -87,7 +85,7 @@ fn known_types_and_their_text_give_typed_columns() {
         ("5", ColumnType::Uuid),
     ];
     let texts = vec![texts];
-    for file in [save(&[row], &[]), save(&texts, &types)] {
+    for file in [save(&[row], &types[4..5]), save(&texts, &types)] {
         let files = [file.unwrap()];
         assert_eq!(arrays(&files[0]), expected);
         assert_eq!(read_files(&files), Ok(vec![row]));
@@ -103,11 +101,11 @@ fn values_that_a_column_cannot_hold_are_refused() {
         [decimals(&[-9999], 4, 2)]
     );
     for (text, stated, cause) in [
-        ("1.999", CENTS, "does not fit Decimal"),
-        ("100", CENTS, "does not fit Decimal"),
-        ("", CENTS, "does not fit"),
-        ("-.", CENTS, "does not fit"),
-        ("1e999", ColumnType::Float64, "does not fit"),
+        ("1.999", CENTS, "is not a valid Decimal"),
+        ("100", CENTS, "is not a valid Decimal"),
+        ("", CENTS, "no value"),
+        ("-.", CENTS, "is not a valid"),
+        ("1e999", ColumnType::Float64, "is not a valid"),
         (
             "1",
             ColumnType::Decimal {
@@ -116,8 +114,8 @@ fn values_that_a_column_cannot_hold_are_refused() {
             },
             "from 1 to 38",
         ),
-        ("2023-02-29", ColumnType::Date, "does not fit"),
-        ("23:59:60", ColumnType::Time(Milliseconds), "leap second"),
+        ("2023-02-29", ColumnType::Date, "is not a valid"),
+        ("23:59:60", ColumnType::Time(Milliseconds), "is not a valid"),
         (
             "00:00:00.0001",
             ColumnType::Time(Milliseconds),
@@ -126,12 +124,12 @@ fn values_that_a_column_cannot_hold_are_refused() {
         (
             "9999-01-01T00:00:00Z",
             ColumnType::Timestamp(Nanoseconds),
-            "does not fit",
+            "is not a valid",
         ),
         (
             "2000-01-01 00:00:00",
             ColumnType::Timestamp(Nanoseconds),
-            "a local timestamp",
+            "is not a valid instant",
         ),
     ] {
         let result = save_text(text, stated);
@@ -146,20 +144,19 @@ fn values_that_a_column_cannot_hold_are_refused() {
 
 #[test]
 fn nested_nulls_and_attributes_survive() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Item {
-        #[serde(alias = "cost", alias = "value")]
+        #[row(alias = "cost", alias = "value")]
         price: Decimal,
-        count: NonZeroU8,
+        count: u8,
         host: IpAddr,
-        #[serde(skip_serializing_if = "Option::is_none")]
         id: Option<Uuid>,
         bytes: Vec<u8>,
     }
     let item = |id| {
         Some(Item {
             price: parse("19.99"),
-            count: NonZeroU8::MAX,
+            count: u8::MAX,
             host: parse("::1"),
             id,
             bytes: vec![0, 255],
@@ -183,53 +180,14 @@ fn nested_nulls_and_attributes_survive() {
 
 #[test]
 fn types_without_fixed_columns_are_refused() {
-    #[derive(Clone, Serialize, Deserialize)]
+    #[derive(Clone, rdd::Row)]
     struct Tree(Vec<Self>);
-    #[derive(Clone, Serialize, Deserialize)]
+    #[derive(Clone, rdd::Row)]
     enum Payment {
         Cash,
         Card(u8),
     }
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Renamed {
-        #[serde(rename(serialize = "b"))]
-        a: Option<u8>,
-    }
     assert_fails(save(&[(Tree(vec![]),)], &[]), "recursive");
-    assert_fails(save(&[(Payment::Card(1),)], &[]), "Payment::Card");
-    assert_fails(save(&[Renamed { a: Some(1) }], &[]), "use one name");
+    assert_fails(save(&[(Payment::Card(1),)], &[]), "Card holds data");
     assert_fails(save(&[1], &[]), "no fixed columns");
-}
-
-#[test]
-fn released_row_types_keep_their_arrow_types() {
-    #[derive(Clone, Serialize, Deserialize)]
-    enum Payment {
-        Cash,
-    }
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Seconds(#[serde(with = "chrono::serde::ts_seconds")] DateTime<Utc>);
-    let rows = [(
-        String::new(),
-        'x',
-        Payment::Cash,
-        vec![1u8],
-        Seconds::default(),
-    )];
-    assert_fails(save(&rows, &[]), "without its finer digits");
-    let saved = arrays(&save(&rows, &[("4", ColumnType::Int64)]).unwrap());
-    assert_eq!(
-        Vec::from_iter(saved.iter().map(|array| array.data_type().to_string())),
-        [
-            "LargeUtf8",
-            "UInt32",
-            "Dictionary(UInt32, LargeUtf8)",
-            "LargeList(non-null UInt8, field: 'element')",
-            "Int64"
-        ]
-    );
-    assert_fails(
-        save(&rows, &[("4", ColumnType::Timestamp(Milliseconds))]),
-        "remove the attribute",
-    );
 }

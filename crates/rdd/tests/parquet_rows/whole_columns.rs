@@ -1,7 +1,7 @@
 //! Derived rows, which are converted column by column, have the values that Arrow has written.
 
+use arrow_array::{Date32Array, Float64Array, Int64Array, UInt64Array};
 use chrono::{Days, NaiveDate};
-use rdd::arrow_array::{Date32Array, Float64Array, Int64Array, UInt64Array};
 use rdd::{BadRows, Condition, Context, ParquetFormat, ReadOptions};
 use rust_decimal::Decimal;
 

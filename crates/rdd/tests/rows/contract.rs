@@ -3,7 +3,6 @@
 use std::fs;
 
 use rdd::{BadRows, Condition, CsvFormat, ReadOptions};
-use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::datasets::{assert_fails, numbered_files};
@@ -14,7 +13,7 @@ pub(super) struct Sale {
     pub(super) discount: Option<f64>,
 }
 
-fn read_csv<T: Data>(
+fn read_csv<T: Row>(
     texts: &[&str],
     format: &CsvFormat,
     options: &ReadOptions,
@@ -25,9 +24,9 @@ fn read_csv<T: Data>(
 }
 
 /// Reads a file with one cell in the column `discount`.
-fn discount(cell: &str, format: &CsvFormat) -> Result<Option<f64>, Box<dyn std::error::Error>> {
+fn discount(cell: &str, options: &ReadOptions) -> Result<Option<f64>, Box<dyn std::error::Error>> {
     let text = format!("id;discount\n1;{cell}\n");
-    Ok(read_csv::<Sale>(&[&text], format, &ReadOptions::default())?[0].discount)
+    Ok(read_csv::<Sale>(&[&text], &CsvFormat::default(), options)?[0].discount)
 }
 
 #[test]
@@ -58,7 +57,10 @@ fn a_json_key_must_be_in_some_row() {
     );
     let misspelled = numbered_files(&[r#"{"id":1,"discuont":5,"old":{"discount":1}}"#]);
     assert_fails(
-        context.read_json_lines::<Sale>(misspelled.path()),
+        context
+            .read_json_lines::<Sale>(misspelled.path())
+            .unwrap()
+            .count(),
         "no column discount",
     );
 }
@@ -69,7 +71,7 @@ fn the_keys_of_a_long_first_row_are_checked() {
     let read = |key| {
         let input = numbered_files(&[&format!(r#"{{"id":1,"pad":"{padding}","{key}":5}}"#)]);
         let sales = with_budget(1 << 30).read_json_lines::<Sale>(input.path());
-        sales.map(drop)
+        sales.unwrap().count()
     };
     read("discount").unwrap();
     assert_fails(read("discuont"), "no column discount");
@@ -77,18 +79,12 @@ fn the_keys_of_a_long_first_row_are_checked() {
 
 #[test]
 fn formats_that_would_misread_a_value_are_refused() {
-    let format = CsvFormat::default().number_format("discount", "(1,234.5)");
+    let format = ReadOptions::default().number_format("discount", "(1,234.5)");
     assert_fails(discount("(5.00)", &format), "does not spell");
-    let format = CsvFormat::default().number_format("discount", "1.234,5");
-    let options = ReadOptions::default().filter(Condition::gt("discount", 1));
-    assert_fails(
-        read_csv::<Sale>(&["id\n"], &format, &options),
-        "has a format",
-    );
-    #[cfg(feature = "chrono")]
     for pattern in ["%F %T.%f", "%F %T %Z"] {
-        let format = CsvFormat::default().date_format("discount", pattern);
-        assert_fails(discount("1", &format), "write");
+        let options = ReadOptions::default().date_format("0", pattern);
+        let days = read_csv::<(Date,)>(&["day\n1\n"], &CsvFormat::default(), &options);
+        assert_fails(days, "write");
     }
 }
 
@@ -120,34 +116,12 @@ fn nested_fields_need_columns_and_conditions_are_exact() {
 
     let as_bool = rdd::ParquetFormat::default().column("number", rdd::ColumnType::Boolean);
     let saved = orders.save_as_parquet_rows_with(directory.path().join("flags"), &as_bool);
-    assert_fails(saved, "is no bool");
-}
-
-#[test]
-fn a_serde_type_needs_its_columns_too() {
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Plain {
-        #[serde(alias = "number")]
-        id: Option<u8>,
-        discuont: Option<u8>,
-        note: Option<String>,
-        #[serde(default)]
-        flag: bool,
-    }
-
-    let read = |absent: &[&str]| {
-        let options = ReadOptions::default().may_be_absent(absent.iter().copied());
-        let files = ["id,discount\n1,5\n", "number,discount\n2,5\n"];
-        read_csv::<Plain>(&files, &CsvFormat::default(), &options).map(|rows| rows.len())
-    };
-    assert_fails(read(&["note", "flag"]), "no column discuont");
-    assert_fails(read(&["note", "discuont"]), "no column flag");
-    assert_eq!(read(&["note", "flag", "discuont"]).unwrap(), 2);
+    assert_fails(saved, "is not a valid bool");
 }
 
 #[test]
 fn numbers_are_read_in_their_stated_format() {
-    let format = |example| CsvFormat::default().number_format("discount", example);
+    let format = |example| ReadOptions::default().number_format("discount", example);
     let (dollars, euros) = (format("$1,234.5"), format("1.234,5 €"));
     for (cell, format, expected) in [
         ("$1,219.99", &dollars, 1_219.99),
@@ -166,17 +140,22 @@ fn numbers_are_read_in_their_stated_format() {
         assert_fails(discount(cell, &euros), "does not have the format");
     }
     assert_fails(discount("1", &format("#,##0.00")), "does not spell 1234.5");
-    let misnamed = CsvFormat::default().number_format("price", "1234,5");
+    let misnamed = ReadOptions::default().number_format("price", "1234,5");
     assert_fails(discount("1", &misnamed), "price, which is no field");
+}
+
+fn marked(cell: &str, format: &CsvFormat) -> Result<Option<f64>, Box<dyn std::error::Error>> {
+    let text = format!("id;discount\n1;{cell}\n");
+    Ok(read_csv::<Sale>(&[&text], format, &ReadOptions::default())?[0].discount)
 }
 
 #[test]
 fn several_texts_may_be_null() {
     let format = CsvFormat::default().null("NA").also_null("-").also_null("");
     for cell in ["NA", "-", ""] {
-        assert_eq!(discount(cell, &format).unwrap(), None);
+        assert_eq!(marked(cell, &format).unwrap(), None);
     }
-    assert_fails(discount("\"-\"", &format), "not a valid f64");
+    assert_fails(marked("\"-\"", &format), "not a valid f64");
     let directory = tempfile::tempdir().unwrap();
     let rows = with_budget(1 << 30).parallelize([1], 1);
     assert_fails(
@@ -235,14 +214,14 @@ fn directories_without_a_field_are_compared_as_numbers() {
 
 #[test]
 fn formats_and_conditions_apply_to_the_aliases_of_a_field() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, rdd::Row)]
     struct Payment {
-        #[serde(alias = "betrag")]
+        #[row(alias = "betrag")]
         amount: u32,
     }
-    let format = CsvFormat::default().number_format("amount", "1.234,5");
+    let format = ReadOptions::default().number_format("amount", "1.234,5");
     let files = ["amount\n1.000\n", "betrag\n2.000\n"];
-    let payments = read_csv::<Payment>(&files, &format, &ReadOptions::default()).unwrap();
+    let payments = read_csv::<Payment>(&files, &CsvFormat::default(), &format).unwrap();
     assert_eq!(payments, [1000, 2000].map(|amount| Payment { amount }));
 
     #[cfg(feature = "parquet")]
@@ -269,15 +248,15 @@ fn formats_and_conditions_apply_to_the_aliases_of_a_field() {
 fn a_line_of_json_that_is_an_array_is_no_derived_row() {
     let input = numbered_files(&["{\"id\":1,\"discount\":2}\n[3,4]\n"]);
     let sales = with_budget(1 << 30).read_json_lines::<Sale>(input.path());
-    assert_fails(sales.unwrap().collect(), "an array is no row");
+    assert_fails(sales.unwrap().collect(), "expected an object");
 }
 
 #[test]
 fn a_numeric_null_marker_may_be_padded_like_a_number() {
     let default = CsvFormat::default;
     for format in [default().null("-99"), default().also_null("-99")] {
-        assert_eq!(discount(" -99 ", &format).unwrap(), None);
-        assert_eq!(discount(" -98 ", &format).unwrap(), Some(-98.0));
+        assert_eq!(marked(" -99 ", &format).unwrap(), None);
+        assert_eq!(marked(" -98 ", &format).unwrap(), Some(-98.0));
     }
 }
 

@@ -1,15 +1,13 @@
 //! Rows with dates and decimals, and the types of their saved columns.
 #![cfg(feature = "parquet")]
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveTime, Timelike, Utc};
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use rdd::ParquetFormat;
-use rdd::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use rust_decimal::Decimal;
-use serde::de::Error;
-use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::tempdir;
 
 use super::*;
@@ -62,20 +60,6 @@ fn dates_and_decimals_are_exact() {
 }
 
 #[test]
-fn text_formats_refuse_an_offset_with_seconds() {
-    let mut row = typed(&mut Rng::with_seed(0));
-    row.local = row
-        .instant
-        .with_timezone(&FixedOffset::east_opt(3_208).unwrap());
-    let directory = tempdir().unwrap();
-    let rows = with_budget(1 << 30).parallelize([row], 1);
-    assert_fails(
-        rows.save_as_json_lines(directory.path().join("a")),
-        "whole minutes",
-    );
-}
-
-#[test]
 fn derived_rows_choose_the_digits_of_their_decimals() {
     #[derive(Clone, Debug, PartialEq, Row)]
     struct Sale {
@@ -113,66 +97,6 @@ fn derived_rows_choose_the_digits_of_their_decimals() {
 }
 
 #[test]
-fn parsed_fields_are_saved_with_their_own_types() {
-    fn dollars<'de, D: Deserializer<'de>, N: std::str::FromStr>(cell: D) -> Result<N, D::Error> {
-        let digits = String::deserialize(cell)?.replace(['$', ','], "");
-        digits.parse().map_err(|_| Error::custom("no amount"))
-    }
-    fn if_any<'de, D: Deserializer<'de>>(cell: D) -> Result<Option<u16>, D::Error> {
-        Ok(String::deserialize(cell)?.parse().ok())
-    }
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Rate(#[serde(deserialize_with = "dollars")] f32);
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Item {
-        #[serde(deserialize_with = "dollars")]
-        price: f64,
-        #[serde(deserialize_with = "dollars")]
-        exact: Decimal,
-        #[serde(deserialize_with = "if_any")]
-        stock: Option<u16>,
-        rate: Rate,
-    }
-
-    let input = numbered_files(&["price;exact;stock;rate\n$1,219.99;$5;none;$2\n"]);
-    let (context, output) = (with_budget(1 << 30), input.path().join("out"));
-    let items = context.read_csv::<Item>(input.path()).unwrap();
-    items.save_as_parquet_rows(&output).unwrap();
-    assert_eq!(
-        saved_types(&output),
-        ["Float64", "Decimal128(38, 18)", "UInt16", "Float32"]
-    );
-    let saved = context.read_parquet(&output).unwrap().collect();
-    assert_eq!(saved, Ok(vec![(1_219.99, 5u8, None::<u16>, 2.0f32)]));
-}
-
-#[test]
-fn a_field_with_its_own_date_format_is_shuffled_and_saved() {
-    fn month_first<'de, D: Deserializer<'de>>(cell: D) -> Result<NaiveDate, D::Error> {
-        NaiveDate::parse_from_str(&String::deserialize(cell)?, "%m/%d/%Y").map_err(Error::custom)
-    }
-    #[derive(Clone, Serialize, Deserialize)]
-    struct Visit {
-        #[serde(deserialize_with = "month_first")]
-        day: NaiveDate,
-        id: u32,
-    }
-
-    let directory = tempdir().unwrap();
-    let (input, output) = (
-        directory.path().join("in.csv"),
-        directory.path().join("out"),
-    );
-    fs::write(&input, "id,day\n1,12/31/2023\n").unwrap();
-    let context = with_budget(1 << 30);
-    let visits = context.read_csv::<Visit>(&input).unwrap().repartition(2);
-    visits.save_as_parquet_rows(&output).unwrap();
-    assert_eq!(saved_types(&output), ["Date32", "UInt32"]);
-    let saved = context.read_parquet(&output).unwrap().collect();
-    assert_eq!(saved, Ok(vec![("2023-12-31".to_owned(), 1u32)]));
-}
-
-#[test]
 fn dates_are_read_in_their_stated_format() {
     #[derive(Clone, Debug, Row)]
     struct Visit {
@@ -181,7 +105,7 @@ fn dates_are_read_in_their_stated_format() {
         opens: NaiveTime,
     }
 
-    let format = rdd::CsvFormat::default()
+    let options = rdd::ReadOptions::default()
         .date_format("day", "%m/%d/%Y")
         .date_format("at", "%d.%m.%Y %H:%M %z")
         .date_format("opens", "%I:%M %p");
@@ -189,7 +113,7 @@ fn dates_are_read_in_their_stated_format() {
         let input = numbered_files(&[format!(
             "day,at,opens\n{day},01.02.2024 10:30 +0100,9:05 PM"
         )]);
-        let options = rdd::ReadOptions::default();
+        let format = rdd::CsvFormat::default();
         let visits = with_budget(1 << 30).read_csv_with::<Visit>(input.path(), &format, &options);
         visits.unwrap().map(|visit| format!("{visit:?}")).collect()
     };
@@ -226,7 +150,7 @@ fn a_column_that_no_parquet_file_has_is_refused() {
 
 #[test]
 fn floats_have_the_column_order_that_old_readers_know() {
-    use rdd::parquet::basic::{ColumnOrder, Compression};
+    use parquet::basic::{ColumnOrder, Compression};
 
     let (context, directory) = (with_budget(1 << 30), tempdir().unwrap());
     let path = directory.path().join("floats");

@@ -12,8 +12,7 @@ use std::time::Duration;
 use chandy_lamport::SnapshotId;
 use chandy_lamport::state::stable_hash;
 use rdd::partitioner::{Partitioner, PartitionerId};
-use rdd::{Context, Rdd};
-use serde::{Deserialize, Serialize};
+use rdd::{Context, Rdd, Row};
 
 use super::kept::KeptTasks;
 use super::retry::is_outage;
@@ -26,7 +25,7 @@ use crate::runtime::watchdog::{CALL_MAX, Lost, watch};
 use crate::{Job, Stopper, TaskError, Time};
 
 /// What the driver sends to the workers for one batch.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(super) struct Batch {
     /// The [`Plan::fingerprint`] of the driver.
     pub(super) job: u64,
@@ -43,7 +42,7 @@ pub(super) struct Batch {
 }
 
 /// An element of the datasets. Each stage passes on the elements that are not for its tasks.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(super) enum Element {
     /// All that one task sends to another. `has_ended` says whether the sender has ended.
     Messages {
@@ -127,7 +126,7 @@ impl Plan {
             }
             let (plan, batch) = (self.clone(), batch.clone());
             elements = elements.map_partitions_with_index(move |partition, elements| {
-                let elements = elements.into_iter().map(|(_, element)| element).collect();
+                let elements = elements.map(|(_, element)| element).collect();
                 let elements = match plan.stages[stage].get(partition) {
                     Some(&task) => plan.watch_task(&batch, task, elements),
                     None => elements,

@@ -11,7 +11,7 @@ use std::time::Instant;
 use chandy_lamport::manifest::File;
 use chandy_lamport::state::upgrade_state_file;
 use chandy_lamport::{SnapshotId, Storage};
-use serde::{Deserialize, Serialize};
+use rdd::{Row, Serde};
 use serde_bytes::ByteBuf;
 
 use super::batch_error;
@@ -23,11 +23,9 @@ use crate::time::split::IdleTimers;
 use crate::{Job, TaskError, Time};
 
 /// The state of a task between batches.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Row)]
 pub(super) struct TaskState {
-    #[serde(with = "serde_bytes")]
     pub(super) cursor: Vec<u8>,
-    #[serde(with = "serde_bytes")]
     pub(super) transactions: Vec<u8>,
     pub(super) state: Vec<StateFile>,
     /// Whether `state` has only the changes, which the driver must append to the earlier files.
@@ -38,13 +36,19 @@ pub(super) struct TaskState {
 }
 
 /// A file of keyed state.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Row)]
 pub(super) enum StateFile {
     /// The contents, which the driver reads from the storage and writes to it, and the file that
     /// this run has written them to.
-    Inline(Arc<ByteBuf>, Option<File>),
+    Inline(Arc<ByteBuf>, Option<Serde<File>>),
     /// A file in the shared storage, and the key groups of the task that wrote it.
-    Stored(File, Range<u32>),
+    Stored(Serde<File>, Range<u32>),
+}
+
+impl StateFile {
+    pub(super) fn stored(file: &File, groups: Range<u32>) -> Result<Self, TaskError> {
+        Ok(Self::Stored(Serde::new(file).map_err(batch_error)?, groups))
+    }
 }
 
 /// A storage that tasks use by themselves.
@@ -274,10 +278,7 @@ impl Task<'_> {
         storage.put_file(&name, &bytes)?;
         let tasks = self.job.parallelism()[&task.operator];
         let groups = self.job.key_groups().range(task.subtask, tasks);
-        Ok(StateFile::Stored(
-            File::of(name, from.snapshot, &bytes),
-            groups,
-        ))
+        StateFile::stored(&File::of(name, from.snapshot, &bytes), groups)
     }
 }
 

@@ -1,15 +1,17 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod members;
+mod options;
+
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
-use syn::ext::IdentExt;
-use syn::{
-    Attribute, Data, DataStruct, DeriveInput, Error, Fields, LitStr, Result, Visibility,
-    parse_quote,
-};
+use syn::{Data, DeriveInput, Error, Result, parse_quote};
 
-/// Implements `Row`, `Serialize` and `Deserialize` from all fields of a struct or an enum.
+use crate::members::Members;
+use crate::options::{Options, Place};
+
+/// Implements `Row` for a struct or an enum whose fields are all rows.
 #[proc_macro_derive(Row, attributes(row))]
 pub fn derive_row(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     syn::parse(input)
@@ -18,190 +20,186 @@ pub fn derive_row(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
         .into()
 }
 
-/// The two ways in which a row passes through serde.
-#[derive(Clone, Copy, PartialEq)]
-enum Form {
-    /// In files, each field has the usual form of its type.
-    InFile,
-    /// In spills and shuffles, each field has the exact encoding of its type.
-    Encoded,
+/// A struct, or one variant of an enum.
+struct Shape {
+    members: Members,
+    /// The name and the aliases of a variant.
+    names: Vec<String>,
 }
 
 fn expand(mut input: DeriveInput) -> Result<TokenStream> {
-    if let Some(attribute) = input.attrs.iter().find(|attribute| is_ours(attribute)) {
-        let message = "#[row] applies to fields and variants: move it there";
-        return Err(Error::new_spanned(attribute, message));
+    if let Some(lifetime) = input.generics.lifetimes().next() {
+        let message = "a row cannot borrow: use rdd::Text or String in place of &str";
+        return Err(Error::new_spanned(lifetime, message));
     }
     for parameter in input.generics.type_params_mut() {
         parameter.bounds.push(parse_quote!(::rdd::Row));
     }
-    let in_file = remote_definition(&input, Form::InFile)?;
-    let encoded = remote_definition(&input, Form::Encoded)?;
-    let columns = for_each_column(&input.data);
+    let options = Options::parse(&input.attrs, Place::Type)?;
+    let (shapes, particular) = match &input.data {
+        Data::Struct(data) => {
+            let members = Members::new(quote!(Self), &data.fields, options.case)?;
+            let methods = struct_methods(&members);
+            let names = Vec::new();
+            (vec![Shape { members, names }], methods)
+        }
+        Data::Enum(data) if !data.variants.is_empty() => {
+            let mut shapes = Vec::new();
+            for variant in &data.variants {
+                let name = &variant.ident;
+                let own = Options::parse(&variant.attrs, Place::Variant)?;
+                shapes.push(Shape {
+                    members: Members::new(quote!(Self::#name), &variant.fields, own.case)?,
+                    names: own.names(name, options.case),
+                });
+            }
+            options::check_distinct(shapes.iter().map(|shape| &shape.names), &input.ident)?;
+            let methods = enum_methods(&shapes);
+            (shapes, methods)
+        }
+        _ => {
+            let message = "a row is a struct, or an enum with at least one variant";
+            return Err(Error::new_spanned(&input.ident, message));
+        }
+    };
+    let common = common_items(&shapes);
     let name = &input.ident;
     let (parameters, arguments, bounds) = input.generics.split_for_impl();
-    let mut with_lifetime = input.generics.clone();
-    with_lifetime.params.insert(0, parse_quote!('de));
-    let (parameters_with_lifetime, ..) = with_lifetime.split_for_impl();
-    let serde = quote!(::rdd::internal::derive::serde);
-    let result = quote!(::core::result::Result);
+    let predicates = bounds.map(|bounds| &bounds.predicates);
     Ok(quote! {
         const _: () = {
-            #in_file
-            #encoded
+            use ::rdd::internal::derive as __rdd;
 
             #[automatically_derived]
             impl #parameters ::rdd::Row for #name #arguments #bounds {
-                #[inline]
-                fn encode<__S: #serde::Serializer>(&self, to: __S) -> #result<__S::Ok, __S::Error> {
-                    __Encoded::serialize(self, to)
-                }
-
-                #[inline]
-                fn decode<'de, __D>(from: __D) -> #result<Self, __D::Error>
-                where
-                    __D: #serde::Deserializer<'de>,
-                {
-                    __Encoded::deserialize(from)
-                }
-
-                #columns
+                #common
+                #particular
             }
 
+            // The lifetime keeps the bound from being an error for a type without an order.
             #[automatically_derived]
-            impl #parameters #serde::Serialize for #name #arguments #bounds {
+            impl #parameters ::rdd::SortKey for #name #arguments
+            where
+                for<'__any> Self: ::core::cmp::Ord,
+                #predicates
+            {
                 #[inline]
-                fn serialize<__S>(&self, to: __S) -> #result<__S::Ok, __S::Error>
-                where
-                    __S: #serde::Serializer,
-                {
-                    if #serde::Serializer::is_human_readable(&to) {
-                        __InFile::serialize(self, to)
-                    } else {
-                        ::rdd::internal::derive::serialize_marked(self, to)
-                    }
-                }
-            }
-
-            #[automatically_derived]
-            impl #parameters_with_lifetime #serde::Deserialize<'de> for #name #arguments #bounds {
-                #[inline]
-                fn deserialize<__D>(from: __D) -> #result<Self, __D::Error>
-                where
-                    __D: #serde::Deserializer<'de>,
-                {
-                    if #serde::Deserializer::is_human_readable(&from) {
-                        __InFile::deserialize(from)
-                    } else {
-                        ::rdd::internal::derive::deserialize_marked(from)
-                    }
+                fn compare(&self, other: &Self) -> ::core::cmp::Ordering {
+                    ::core::cmp::Ord::cmp(self, other)
                 }
             }
         };
     })
 }
 
-/// Returns the method through which a struct with named fields is read and written by columns.
-fn for_each_column(data: &Data) -> Option<TokenStream> {
-    let Data::Struct(DataStruct {
-        fields: Fields::Named(fields),
-        ..
-    }) = data
-    else {
-        return None;
-    };
-    let names = fields.named.iter().map(|field| &field.ident);
-    Some(quote! {
+fn common_items(shapes: &[Shape]) -> TokenStream {
+    let types = Vec::from_iter(shapes.iter().flat_map(|shape| shape.members.types()));
+    let patterns = Vec::from_iter(shapes.iter().map(|shape| shape.members.pattern()));
+    let bindings = Vec::from_iter(shapes.iter().map(|shape| shape.members.bindings()));
+    quote! {
+        const ALLOCATES: bool = false #(|| <#types as ::rdd::Row>::ALLOCATES)*;
+        const SHARES_TEXT: bool = false #(|| <#types as ::rdd::Row>::SHARES_TEXT)*;
+
+        #[inline(always)]
+        fn heap_bytes(&self) -> usize {
+            match self {
+                #(#patterns => 0 #(+ ::rdd::Row::heap_bytes(#bindings))*,)*
+            }
+        }
+
+        #[inline(always)]
+        fn compact(&mut self, __arena: &mut __rdd::TextArena) {
+            match self {
+                #(#patterns => { #(::rdd::Row::compact(#bindings, __arena);)* })*
+            }
+        }
+    }
+}
+
+/// Returns the methods that every type has, with the given bodies.
+fn required_methods([schema, encode, decode, read, write]: [TokenStream; 5]) -> TokenStream {
+    quote! {
+        fn describe(__enclosing: &mut __rdd::Enclosing) -> __rdd::Schema {
+            __enclosing.derived::<Self>(|__enclosing| #schema)
+        }
+
         #[inline]
-        fn for_each_column(
-            __columns: &mut impl ::rdd::internal::derive::Columns<Self>,
-        ) -> ::core::option::Option<()> {
-            #(__columns.next(|__row| &__row.#names, |__row| &mut __row.#names)?;)*
-            ::core::option::Option::Some(())
+        fn encode(&self, __out: &mut ::std::vec::Vec<u8>) {
+            #encode
         }
-    })
+
+        #[inline]
+        fn decode(__input: &mut __rdd::Decoder<'_>) -> ::core::option::Option<Self> {
+            #decode
+        }
+
+        #[inline]
+        fn read<__S: __rdd::Source>(__source: &mut __S) -> __rdd::Result<Self> {
+            #read
+        }
+
+        #[inline]
+        fn write<__S: __rdd::Sink>(&self, __sink: &mut __S) -> __rdd::Result<()> {
+            #write
+        }
+    }
 }
 
-/// Returns a copy of the type from which serde derives functions for the original, as its
-/// attribute `remote` provides. The copy has none of the user's attributes but the names, so
-/// nothing can skip or convert a field.
-fn remote_definition(input: &DeriveInput, form: Form) -> Result<DeriveInput> {
-    let mut copy = input.clone();
-    let (path, name) = (input.ident.to_string(), input.ident.unraw().to_string());
-    copy.vis = Visibility::Inherited;
-    copy.ident = match form {
-        Form::InFile => format_ident!("__InFile"),
-        Form::Encoded => format_ident!("__Encoded"),
+fn struct_methods(members: &Members) -> TokenStream {
+    let pattern = members.pattern();
+    let (encode, decode, write) = (members.encode(), members.decode(), members.write());
+    let required = required_methods([
+        members.schema(),
+        quote!(let #pattern = self; #encode),
+        quote!(::core::option::Option::Some(#decode)),
+        members.read(),
+        quote!(let #pattern = self; #write),
+    ]);
+    let optional = members.struct_methods();
+    quote!(#required #optional)
+}
+
+fn enum_methods(shapes: &[Shape]) -> TokenStream {
+    let each = |part: fn(&Members) -> TokenStream| {
+        Vec::from_iter(shapes.iter().map(|shape| part(&shape.members)))
     };
-    copy.attrs = vec![
-        parse_quote!(
-            #[derive(
-                ::rdd::internal::derive::serde::Serialize,
-                ::rdd::internal::derive::serde::Deserialize
-            )]
-        ),
-        parse_quote!(
-            #[serde(
-                crate = "::rdd::internal::derive::serde",
-                remote = #path,
-                rename = #name,
-                bound = ""
-            )]
-        ),
-    ];
-    match &mut copy.data {
-        Data::Struct(data) => replace_attributes(&mut data.fields, form)?,
-        Data::Enum(data) => {
-            for variant in &mut data.variants {
-                variant.attrs = renaming(&variant.attrs)?;
-                variant.discriminant = None;
-                replace_attributes(&mut variant.fields, form)?;
+    let indexes = Vec::from_iter(0..shapes.len());
+    let names = shapes.iter().map(|shape| &shape.names);
+    let patterns = each(Members::pattern);
+    let schemas = each(Members::schema);
+    let encodes = each(Members::encode);
+    let decodes = each(Members::decode);
+    let reads = each(Members::read_payload);
+    let writes = each(Members::write);
+    required_methods([
+        quote! {
+            __rdd::Schema::Enum(::std::vec![#(__rdd::Field::new(&[#(#names),*], #schemas)),*])
+        },
+        quote! {
+            match self {
+                #(#patterns => { ::rdd::Row::encode(&#indexes, __out); #encodes })*
             }
-        }
-        Data::Union(_) => {
-            let message = "a union cannot be a row: use an enum";
-            return Err(Error::new_spanned(&input.ident, message));
-        }
-    }
-    Ok(copy)
-}
-
-fn replace_attributes(fields: &mut Fields, form: Form) -> Result<()> {
-    for field in fields {
-        field.attrs = renaming(&field.attrs)?;
-        if field.ident.is_none() && !field.attrs.is_empty() {
-            let message = "a field of a tuple has no name: use a struct with named fields";
-            return Err(Error::new_spanned(&field.ty, message));
-        }
-        if form == Form::Encoded {
-            field.attrs.push(parse_quote!(#[serde(
-                serialize_with = "::rdd::Row::encode",
-                deserialize_with = "::rdd::Row::decode"
-            )]));
-        }
-    }
-    Ok(())
-}
-
-/// Translates `#[row(rename = "..")]` into serde's attribute, and drops the attributes of others.
-fn renaming(attributes: &[Attribute]) -> Result<Vec<Attribute>> {
-    let mut translated = Vec::new();
-    for attribute in attributes.iter().filter(|attribute| is_ours(attribute)) {
-        attribute.parse_nested_meta(|option| {
-            if !option.path.is_ident("rename") {
-                return Err(option.error(
-                    "#[row] has only the option `rename`: state formats in CsvFormat, and convert \
-                     values with Rdd::map",
-                ));
+        },
+        quote! {
+            match <usize as ::rdd::Row>::decode(__input)? {
+                #(#indexes => ::core::option::Option::Some(#decodes),)*
+                _ => ::core::option::Option::None,
             }
-            let name: LitStr = option.value()?.parse()?;
-            translated.push(parse_quote!(#[serde(rename = #name)]));
-            Ok(())
-        })?;
-    }
-    Ok(translated)
+        },
+        quote! {
+            __source.variant(|__index, __source| match __index {
+                #(#indexes => { #reads })*
+                _ => ::core::unreachable!(),
+            })
+        },
+        quote! {
+            match self {
+                #(#patterns => __sink.variant(#indexes, |__sink| { #writes }),)*
+            }
+        },
+    ])
 }
 
-fn is_ours(attribute: &Attribute) -> bool {
-    attribute.path().is_ident("row")
+fn binding(index: usize) -> syn::Ident {
+    format_ident!("__field{index}")
 }

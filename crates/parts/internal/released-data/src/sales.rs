@@ -3,17 +3,21 @@
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, Utc};
 use rust_decimal::Decimal;
 
-/// A sale. The checkpoint stores this type's path, so it cannot move.
+/// A sale.
 #[derive(Clone, Debug, PartialEq, rdd::Row)]
 pub struct Sale {
-    id: u32,
-    town: String,
-    day: NaiveDate,
+    /// A stored field.
+    pub id: u32,
+    /// A stored field.
+    pub town: String,
+    /// A stored field.
+    pub day: NaiveDate,
     opening: NaiveTime,
     ordered: NaiveDateTime,
     paid: DateTime<Utc>,
     delivered: Option<DateTime<FixedOffset>>,
-    price: Decimal,
+    /// A stored field.
+    pub price: Decimal,
     refund: Option<Decimal>,
 }
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use rdd::Serde;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// A trip, which fits a row of CSV.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, rdd::Row)]
 pub struct Trip {
     /// The trip's number, and the time of its start.
     pub id: u64,
@@ -20,7 +21,7 @@ pub struct Trip {
     note: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, rdd::Row)]
 enum Plan {
     Single,
     Day,
@@ -28,12 +29,12 @@ enum Plan {
 }
 
 /// A trip with nested values, which only a self-describing format can hold.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, rdd::Row)]
 pub struct Audit {
     trip: Trip,
     docks: BTreeMap<String, Vec<i16>>,
-    reading: Reading,
-    extra: Value,
+    reading: Serde<Reading>,
+    extra: Serde<Value>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -75,7 +76,7 @@ pub fn audit(id: u64) -> Audit {
     Audit {
         trip: trip(id),
         docks: docks.collect(),
-        reading,
-        extra,
+        reading: Serde::new(&reading).expect("a number or a text is serializable"),
+        extra: Serde::new(&extra).expect("JSON is serializable"),
     }
 }

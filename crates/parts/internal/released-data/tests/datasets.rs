@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use rdd::{BadRows, Context, CsvFormat, Directory, ReadOptions};
-use released_data::orders::order;
+use rdd::{BadRows, Context, CsvFormat, Directory, ReadOptions, Row, Serde};
+use released_data::orders::{Order, order};
 use released_data::sales::{Sale, sale};
 use released_data::trips::{Audit, Trip, audit, trip};
-use serde::{Deserialize, Serialize};
 
 use crate::archive::{Unpacked, unpack};
-use crate::output::{command, succeed};
 
 const TRIPS: u64 = 90;
 
@@ -39,7 +37,7 @@ fn csv_and_json_lines() {
 
 #[test]
 fn column_in_a_directory_name() {
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[derive(Clone, Debug, PartialEq, Row)]
     struct Place {
         city: String,
         id: u64,
@@ -67,14 +65,25 @@ fn checkpoint_in_postcard() {
 #[test]
 fn checkpoint_in_cbor() {
     let data = unpack("8a5bd37b/data.tar.xz", &["blocks"]);
-    assert_prints(env!("CARGO_BIN_EXE_zt-data"), &data, (0..120).map(order));
+    let storage = Arc::new(Directory::new(data.path("blocks")).unwrap());
+    let orders = Context::local(2)
+        .unwrap()
+        .restore::<Serde<Order>>(storage, "orders");
+    let orders = orders.unwrap().map(|order| format!("{order:?}")).collect();
+    assert_eq!(orders.unwrap(), debug_lines((0..120).map(order)));
 }
 
 #[test]
 fn checkpoint_with_a_schema() {
     let data = unpack("1c9822df/data.tar.xz", &["checkpoints"]);
-    let audits = (0..TRIPS).map(audit);
-    assert_prints(env!("CARGO_BIN_EXE_zw-tables"), &data, audits);
+    // The type has moved and adopted the derive since.
+    let audits = Context::local(2)
+        .unwrap()
+        .restore::<Audit>(checkpoints(&data), "audits");
+    assert_eq!(
+        audits.unwrap().collect().unwrap(),
+        Vec::from_iter((0..TRIPS).map(audit))
+    );
 }
 
 /// A join must find every key, whichever partition held it when it was stored.
@@ -109,11 +118,30 @@ fn checkpoints(data: &Unpacked) -> Arc<Directory> {
     Arc::new(Directory::new(data.path("checkpoints")).unwrap())
 }
 
-fn assert_prints(program: &str, data: &Unpacked, rows: impl Iterator<Item = impl Debug>) {
-    let ended = succeed(&mut command(program, data, ""));
-    assert_eq!(Vec::from_iter(ended.stdout.lines()), debug_lines(rows));
-}
-
 fn debug_lines(rows: impl IntoIterator<Item = impl Debug>) -> Vec<String> {
     rows.into_iter().map(|row| format!("{row:?}")).collect()
+}
+
+/// The checkpoint has the path of another type, and the integers of `chrono` and `rust_decimal`.
+#[test]
+fn checkpoint_of_derived_rows_with_other_field_types() {
+    #[derive(Clone, Row)]
+    struct Moved {
+        id: u64,
+        town: rdd::Label,
+        day: rdd::Date,
+        price: rdd::Decimal,
+    }
+
+    let data = unpack("d621f630/datasets.tar.xz", &["checkpoints"]);
+    let moved = Context::local(2)
+        .unwrap()
+        .restore::<Moved>(checkpoints(&data), "sales");
+    let texts = moved
+        .unwrap()
+        .map(|it| format!("{} {} {} {}", it.id, it.town, it.day, it.price));
+    let expected = (0..40)
+        .map(sale)
+        .map(|it| format!("{} {} {} {}", it.id, it.town, it.day, it.price));
+    assert_eq!(texts.collect().unwrap(), Vec::from_iter(expected));
 }

@@ -152,17 +152,9 @@ pub(super) fn submit(
 }
 
 impl ReplayLog for Driver {
-    fn is_worker(&self) -> bool {
-        false
-    }
-
-    fn step(
-        &self,
-        site: ValueSite,
-        make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
-    ) -> Option<Vec<u8>> {
+    fn step(&self, site: ValueSite, make: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>> {
         let steps = self.session.lock().steps;
-        let mut bytes = make();
+        let mut bytes = Ok(make());
         if self.session.lock().steps != steps {
             bytes = Err(io::Error::other(
                 "the closure of on_driver uses the cluster: move that part out of it",

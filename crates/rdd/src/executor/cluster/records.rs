@@ -95,7 +95,7 @@ pub(super) fn label(runner: &ClusterRunner, job: &Job) -> String {
         "the action {} on lineage {:016x} with closures {:016x} of context {}",
         job.action(),
         job.fingerprint(),
-        job.closure_checks().code_digest(),
+        job.closures().code_digest(),
         runner.number
     )
 }

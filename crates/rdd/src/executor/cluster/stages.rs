@@ -270,9 +270,6 @@ impl JobDriver<'_> {
             }
         }
         let completion = report.outcome?;
-        if let Err(error) = completion.verify(self.job) {
-            self.active.fail(error);
-        }
         let mut persisted = self.files.persisted.lock();
         for ((rdd, partition), file) in report.persisted {
             if let Some(key) = task.inputs.cache_keys.get(&RddId(rdd)) {

@@ -173,11 +173,7 @@ fn divergence_error(here: &str, driver: &str) -> io::Error {
 }
 
 impl ReplayLog for Worker {
-    fn is_worker(&self) -> bool {
-        true
-    }
-
-    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
+    fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> Vec<u8>) -> Option<Vec<u8>> {
         Some(or_exit(self.advance(&site.type_name, None)))
     }
 

@@ -101,7 +101,7 @@ impl Driver<'_> {
             values: self
                 .job
                 .replay_log()
-                .map_or(Ok(Vec::new()), |log| log.values())?,
+                .map_or_else(Vec::new, |log| log.values()),
         };
         let mut child = process::Command::new(std::env::current_exe()?)
             .args(std::env::args_os().skip(1))
@@ -164,9 +164,6 @@ impl Driver<'_> {
                 records,
                 outcome,
             } => {
-                if let Ok(Err(error)) = outcome.as_ref().map(|report| report.verify(self.job)) {
-                    self.active.fail(error);
-                }
                 let outcome = outcome.map(|report| report.into_completion(records));
                 let event = self.active.attempt_ended(AttemptId(attempt), outcome);
                 self.handle(event);

@@ -183,9 +183,8 @@ impl TaskEnv for Env<'_> {
         };
         let key = (RddId(*key), partition);
         // Without copies, the partition is recomputed when its worker is lost.
-        if copies > 1
-            && let Ok(block) = values.try_bytes()
-        {
+        if copies > 1 {
+            let block = values.bytes();
             let updates = self.worker.job.export_persisted_updates((rdd, partition));
             let replica = copies::Replica { updates, block };
             let _ = copies::write(

@@ -7,8 +7,8 @@ use super::CsvFormat;
 use super::header::{self, IsRow};
 use super::tokenizer::{Record, ScanError, Tokenizer, UNCLOSED_QUOTE_ERROR};
 use crate::files::file_system::invalid_data;
+use crate::files::layout::{Layout, names_match};
 use crate::files::listing::{InputFile, Listing};
-use crate::files::row_type::{RowType, names_match};
 use crate::files::text_input::{TextInput, verify_if_stopped};
 use crate::storage::task::Halt;
 
@@ -31,11 +31,11 @@ impl<'a> CsvFile<'a> {
     pub(super) fn open(
         file: &'a InputFile,
         format: &CsvFormat,
-        row_type: RowType,
+        layout: &Layout,
         is_row: IsRow<'_>,
     ) -> Result<Option<Self>, Halt> {
         let text = TextInput::open(file).map_err(|error| file.error(error))?;
-        let row = header::find(&text, format, row_type, is_row);
+        let row = header::find(&text, format, layout, is_row);
         let row = row.map_err(|error| scan_error(&text, error))?;
         Ok(row.map(|row| Self {
             text,
@@ -81,14 +81,14 @@ impl<'a> CsvFile<'a> {
         &self,
         listing: &Listing,
         format: &CsvFormat,
-        row_type: RowType,
+        layout: &Layout,
     ) -> Result<(), Halt> {
         for file in listing
             .files
             .iter()
             .take_while(|file| file.path != self.text.file.path)
         {
-            let Some(first) = CsvFile::open(file, format, row_type, &|_, _| false)? else {
+            let Some(first) = CsvFile::open(file, format, layout, &|_, _| false)? else {
                 continue;
             };
             if first

@@ -6,9 +6,10 @@ use std::ops::ControlFlow;
 use memchr::{memchr, memchr_iter, memrchr};
 
 use super::CsvFormat;
+use super::reader::cells_of;
 use super::tokenizer::{Quoting, Record, STRAY_QUOTE_ERROR, ScanError, Tokenizer};
 use crate::files::file_system::invalid_data;
-use crate::files::row_type::RowType;
+use crate::files::layout::{Form, Layout, ROOT};
 use crate::files::text_input::{NOT_UTF8_ERROR, TextInput};
 
 /// The delimiters that are detected, in order of preference.
@@ -37,14 +38,14 @@ pub(super) struct FirstRow {
 pub(super) fn find(
     text: &TextInput<'_>,
     format: &CsvFormat,
-    row_type: RowType,
+    layout: &Layout,
     is_row: IsRow<'_>,
 ) -> Result<Option<FirstRow>, ScanError> {
     let (start, declared) = skip_preamble(text, format).map_err(ScanError::Io)?;
     let known = format.delimiter.or(declared);
     let search = Search {
         format,
-        row_type,
+        layout,
         is_row,
         delimiters: known.as_ref().map_or(DELIMITERS, std::slice::from_ref),
     };
@@ -54,7 +55,7 @@ pub(super) fn find(
     });
     let is_final = match &first {
         Ok(Some(row)) => search.is_complete(row),
-        Err(ScanError::Syntax(..)) => row_type.fields().is_empty(),
+        Err(ScanError::Syntax(..)) => layout.fields().is_empty(),
         _ => true,
     };
     if is_final || !format.header {
@@ -90,7 +91,7 @@ pub(super) fn header_error(cells: &[String], message: &str) -> io::Error {
 
 struct Search<'a> {
     format: &'a CsvFormat,
-    row_type: RowType,
+    layout: &'a Layout,
     is_row: IsRow<'a>,
     delimiters: &'a [u8],
 }
@@ -129,7 +130,7 @@ impl Search<'_> {
             Ok(row) => (
                 1,
                 row.as_ref()
-                    .map(|row| score_delimiter(&row.cells, format, self.row_type)),
+                    .map(|row| score_delimiter(&row.cells, format, self.layout)),
             ),
             Err(ScanError::Io(_)) => (2, None),
         });
@@ -190,11 +191,11 @@ impl Search<'_> {
     }
 
     fn named(&self, row: &FirstRow) -> usize {
-        score_delimiter(&row.cells, self.format, self.row_type).0
+        score_delimiter(&row.cells, self.format, self.layout).0
     }
 
     fn is_complete(&self, row: &FirstRow) -> bool {
-        self.named(row) >= self.row_type.fields().len()
+        self.named(row) >= self.layout.fields().len()
     }
 }
 
@@ -279,23 +280,18 @@ pub(super) fn first_row(
 }
 
 /// Scores a candidate delimiter by how well its first row matches the row type. Higher is better.
-fn score_delimiter(
-    cells: &[String],
-    format: &CsvFormat,
-    row_type: RowType,
-) -> (usize, bool, usize) {
+fn score_delimiter(cells: &[String], format: &CsvFormat, layout: &Layout) -> (usize, bool, usize) {
     let named = cells
         .iter()
-        .filter(|cell| format.header && row_type.field_for(cell, cells).is_some());
-    let has_width = match row_type {
-        RowType::Struct { fields, .. } => !format.header && cells.len() == fields.len(),
-        RowType::Sequence(length) => length == Some(cells.len()),
-        RowType::Scalar | RowType::Map => false,
-    };
+        .filter(|cell| format.header && layout.field_for(cell).is_some());
+    let form = layout[ROOT].form;
+    let is_positional = form == Form::Tuple || (form == Form::Struct && !format.header);
+    let has_width =
+        is_positional && cells_of(layout, ROOT).is_ok_and(|own| own.len() == cells.len());
     // Data cells may contain many characters that look like delimiters. Without a header, cap the
     // width so that the comma wins if it occurs at all.
-    let width = match row_type {
-        RowType::Scalar => 1,
+    let width = match form {
+        Form::Leaf(_) | Form::Enum | Form::Foreign => 1,
         _ if format.header => cells.len(),
         _ => cells.len().min(2),
     };

@@ -4,8 +4,10 @@ use std::io::{self, BufRead};
 
 use serde::de::IgnoredAny;
 
-use crate::files::row_type::RowType;
+use super::reader::INCOMPLETE_ERROR;
+use crate::files::layout::Form;
 use crate::files::text_input::{TextInput, verify_if_stopped};
+use crate::row::value::Result;
 use crate::storage::task::Halt;
 
 const ELEMENT_BYTES_MAX: usize = 16 << 20;
@@ -14,8 +16,8 @@ const ELEMENT_BYTES_MAX: usize = 16 << 20;
 /// `parse` accepts the first line, or if another value follows the first.
 pub(super) fn is_array(
     text: &TextInput<'_>,
-    row_type: RowType,
-    parse: &dyn Fn(&str) -> serde_json::Result<()>,
+    form: Form,
+    parse: &dyn Fn(&str) -> Result<()>,
 ) -> io::Result<bool> {
     let (head, is_whole) = text.peek(text.start())?;
     let head = String::from_utf8_lossy(&head);
@@ -30,16 +32,16 @@ pub(super) fn is_array(
         Some(Err(error)) => error.is_eof() || elements.starts_with('{'),
         _ => values.next().is_none(),
     };
-    let has_rows = match row_type {
-        // A struct whose fields all have defaults would accept `[]` as a row.
-        RowType::Struct { .. } if elements.starts_with(']') => return Ok(is_one_value),
-        RowType::Struct { .. } | RowType::Map => elements.starts_with(['{', '[', ']']),
-        RowType::Sequence(_) => elements.starts_with(['[', ']']),
-        RowType::Scalar => true,
+    let has_rows = match form {
+        Form::Struct | Form::Map => elements.starts_with(['{', '[', ']']),
+        Form::List | Form::Tuple => elements.starts_with(['[', ']']),
+        Form::Leaf(_) | Form::Enum | Form::Foreign => true,
     };
     let line = head.split('\n').next().unwrap_or(head);
     let is_cut = !is_whole && line.len() == head.len();
-    Ok(is_one_value && has_rows && parse(line).is_err_and(|error| !(is_cut && error.is_eof())))
+    Ok(is_one_value
+        && has_rows
+        && parse(line).is_err_and(|error| !(is_cut && error.to_string() == INCOMPLETE_ERROR)))
 }
 
 /// Calls `f` with each element and its offset. Only the syntax between elements is checked.

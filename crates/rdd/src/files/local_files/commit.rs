@@ -15,7 +15,6 @@ use crate::files::file_system::{
     Part, SUCCESS_MARKER, Save, destination_exists, invalid_data, with_path,
 };
 use crate::files::save_mode::{SaveMode, no_dataset_error};
-use crate::warning::warn_once;
 
 const STAGING_PREFIX: &str = ".rdd-staging-";
 
@@ -169,10 +168,7 @@ impl<'a> LocalSave<'a> {
         // The next save tries again, and a failure here does not change which version is published.
         if let Err(error) = self.recover() {
             let old = sibling(&self.destination, "old");
-            warn_once(format!(
-                "the old version is left in {} ({error})",
-                old.display()
-            ));
+            log::warn!("the old version is left in {} ({error})", old.display());
         }
         created
     }
@@ -258,10 +254,13 @@ fn copy_owner(old: &fs::Metadata, new: &Path, dataset: &Path) {
         return;
     }
     let _ = chown(new, None, Some(old.gid()));
-    warn_once(format!(
-        "the directories of {} get another owner or group: use chown if that locks anyone out",
-        dataset.display()
-    ));
+    static WARNED: std::sync::Once = std::sync::Once::new();
+    WARNED.call_once(|| {
+        log::warn!(
+            "the directories of {} get another owner or group: use chown if that locks anyone out",
+            dataset.display()
+        );
+    });
 }
 
 #[cfg(not(unix))]

@@ -1,12 +1,12 @@
 //! The writers whose dates and timestamps do not mean what the format says.
 
 use parquet::file::metadata::FileMetaData;
+use rdd_types::calendar::DAY_SECONDS;
 
 use super::column::Column;
 use super::format::TimeUnit;
 use super::kind::Kind;
-use super::scalar::{DAY, Result, Scalar, Zone};
-use crate::files::cell::RowError;
+use crate::row::value::{Result, RowError, Value, Zone};
 
 /// 1582-10-15, the first day of the Gregorian calendar, in days since 1970.
 const GREGORIAN_START: i64 = -141_427;
@@ -23,18 +23,22 @@ pub(super) enum FalseTimestamps {
 }
 
 impl FalseTimestamps {
-    pub(super) fn check(self, value: Scalar<'_>) -> Result<()> {
-        let message = match (self, value.to_timestamp(Zone::Unstated)) {
-            (Self::Before(day), Ok(time)) if time < i128::from(day) * DAY => {
+    pub(super) fn check(self, value: Value<'_>) -> Result<()> {
+        let Value::Timestamp(time, _) = value else {
+            return Ok(());
+        };
+        let nanos = || TimeUnit::Nanoseconds.count(time).map(i64::unsigned_abs);
+        let message = match self {
+            Self::Before(day) if time.seconds < day * DAY_SECONDS => {
                 "so early a timestamp differs in Spark's legacy calendar: write the file with the \
                  rebase mode CORRECTED, or read the column as an i64"
             }
-            (Self::Infinite, Ok(time)) if time.abs() == i64::MAX.into() => {
+            Self::Infinite if nanos() == Some(i64::MAX.unsigned_abs()) => {
                 "the timestamp is infinite: read the column as an i64"
             }
             _ => return Ok(()),
         };
-        Err(RowError::Value(message.into()))
+        Err(RowError::value(message))
     }
 }
 
@@ -61,9 +65,9 @@ pub(super) fn adapt(columns: &mut [Column], footer: &FileMetaData) {
     while let Some(column) = pending.pop() {
         match column.kind {
             Kind::Date if is_legacy => column.kind = Kind::HybridDate,
-            Kind::Timestamp(_, Zone::Utc) if is_legacy => column.false_timestamps = Some(early),
+            Kind::Timestamp(_, Zone::UTC) if is_legacy => column.false_timestamps = Some(early),
             Kind::Int96 if is_legacy_int96 => column.false_timestamps = Some(early),
-            // In the other units, an infinity is beyond the range of `chrono`.
+            // In the other units, an infinity is the greatest or least `Timestamp`.
             Kind::Timestamp(TimeUnit::Nanoseconds, _) if is_duckdb => {
                 column.false_timestamps = Some(FalseTimestamps::Infinite);
             }

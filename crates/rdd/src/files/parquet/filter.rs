@@ -4,19 +4,22 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
+use std::ops::Range;
 
-use arrow_array::{ArrayRef, StringViewArray};
-use arrow_buffer::BooleanBuffer;
+use arrow_array::{Array, ArrayRef, StringViewArray};
+use arrow_buffer::{ArrowNativeType, BooleanBuffer};
+use num_traits::Bounded;
 
 use super::column::Column;
 use super::input::ParquetInput;
 use super::kind::Kind;
-use super::scalar::{Result, Scalar};
+use super::schema;
 use super::statistics::bounds;
-use crate::files::cell::RowError;
-use crate::files::condition::{Constant, Operator, Predicate, Test, Tree};
+use crate::files::condition::{Comparison, Operator, Predicate, Test, Tree};
 use crate::files::file_system::invalid_data;
-use crate::files::listing::InputFile;
+use crate::files::rows::FileSplit;
+use crate::row::access::Integers;
+use crate::row::value::{Result, RowError, Value};
 
 pub(crate) struct Filter<'a> {
     tree: Tree<Check<'a>>,
@@ -31,44 +34,53 @@ enum Check<'a> {
     /// The result for all rows of the file.
     Fixed(bool),
     IsNull(usize, bool),
-    Compare(usize, Comparison<'a>),
+    Compare(usize, ColumnTest<'a>),
 }
 
 impl<'a> Filter<'a> {
     pub(crate) fn new(
         condition: &'a Tree<Test>,
-        file: &InputFile,
+        split: &FileSplit<'a>,
         stored: &[Column],
     ) -> io::Result<Self> {
+        let FileSplit { file, layout, .. } = *split;
+        let names = Vec::from_iter(stored.iter().map(|column| &column.name));
         let mut columns = BTreeMap::new();
         let tree = bind(condition, &mut |test| {
-            let index = test.position(stored.iter().map(|column| &column.name));
-            // A directory of just that name takes priority over a column in another spelling.
+            // Without a field, a directory of just that name hides a column in another spelling.
             let mut directories = file.partition_columns.iter();
-            let names_directory = directories.any(|directory| directory.name == test.column);
+            let names_directory =
+                test.field.is_none() && directories.any(|it| it.name == test.column);
             let is_meant = |index: &usize| !names_directory || stored[*index].name == test.column;
-            let Some(index) = index.filter(is_meant) else {
+            let index = test.position(&names, layout).filter(is_meant);
+            let Some(index) = index.filter(|index| stored[*index].kind != Kind::Null) else {
+                let on_directories = test
+                    .on_directories(file, layout)?
+                    .filter(|_| index.is_none());
                 let if_missing = matches!(test.predicate, Predicate::IsNull(true));
-                return Ok(Check::Fixed(
-                    test.on_directories(file)?.unwrap_or(if_missing),
-                ));
+                return Ok(Check::Fixed(on_directories.unwrap_or(if_missing)));
             };
-            let column = columns
-                .entry(index)
-                .or_insert_with(|| stored[index].clone());
-            match &test.predicate {
-                Predicate::IsNull(expected) => Ok(Check::IsNull(index, *expected)),
-                Predicate::Compare(operator, constant) => {
-                    Comparison::new(column, *operator, constant)
-                        .map(|comparison| Check::Compare(index, comparison))
-                        .map_err(|error| {
-                            invalid_data(format!(
-                                "the condition on {}",
-                                error.in_column(&column.name)
-                            ))
-                        })
-                }
+            let mut column = stored[index].clone();
+            if let Some(field) = test.field {
+                schema::bind(&mut column, layout, field)?;
             }
+            let failed = |error: RowError| {
+                invalid_data(format!(
+                    "the condition on {}",
+                    error.in_column(&test.column)
+                ))
+            };
+            let check = match test
+                .comparison(layout, column.kind.leaf())
+                .map_err(failed)?
+            {
+                Some(comparison) => {
+                    Check::Compare(index, ColumnTest::new(&column, comparison).map_err(failed)?)
+                }
+                None => Check::IsNull(index, matches!(test.predicate, Predicate::IsNull(true))),
+            };
+            columns.insert(index, column);
+            Ok(check)
         })?;
         Ok(Self { tree, columns })
     }
@@ -175,80 +187,65 @@ fn bind<'a>(
     }
 }
 
-struct Comparison<'a> {
-    operator: Operator,
-    constant: Scalar<'a>,
-    /// The first and last stored integer that match, or that do not match `NotEqual`.
-    stored: Option<(i64, i64)>,
+struct ColumnTest<'a> {
+    comparison: Comparison<'a>,
+    /// Whether the comparison agrees with the order of the stored values.
+    is_ordered: bool,
+    /// The stored integers that match, or that do not match `NotEqual`.
+    stored: Option<Range<i128>>,
 }
 
-impl<'a> Comparison<'a> {
-    fn new(column: &Column, operator: Operator, constant: &'a Constant) -> Result<Self> {
+impl<'a> ColumnTest<'a> {
+    fn new(column: &Column, comparison: Comparison<'a>) -> Result<Self> {
         let kind = column.kind;
-        let constant = match constant {
-            Constant::Boolean(value) => Scalar::Boolean(*value),
-            Constant::Integer(value) => Scalar::Integer(*value),
-            Constant::Float32(value) => Scalar::Float32(*value),
-            Constant::Float64(value) => Scalar::Float64(*value),
-            // Some writers store a UUID as plain bytes.
-            Constant::Text(text) if kind == Kind::Bytes && text.contains('-') => {
-                text.parse().map_or(Scalar::Text(text), Scalar::Uuid)
-            }
-            Constant::Character(text) if matches!(kind, Kind::Signed | Kind::Unsigned) => {
-                Scalar::Integer(text.chars().next().map_or(0, u32::from).into())
-            }
-            Constant::Text(text) | Constant::Character(text) => Scalar::Text(text),
-            Constant::Typed(typed) => typed.scalar()?,
-        };
-        if let Some(timestamps) = column.false_timestamps {
+        if matches!(kind, Kind::List | Kind::Map | Kind::Struct) {
+            return Err(RowError::schema(
+                "a nested value cannot be compared: use Rdd::filter",
+            ));
+        }
+        if let Some((timestamps, constant)) = column.false_timestamps.zip(comparison.constant) {
             timestamps.check(constant)?;
         }
-        // A constant of the wrong type must fail the action, and not make every row a bad one.
-        let is_ordered = match kind.sample() {
-            Some(sample) => sample.compare(constant)?.is_some(),
-            None if matches!(kind, Kind::List | Kind::Map | Kind::Struct) => {
-                return Err(constant.mismatch("a nested value"));
-            }
-            None => false,
-        };
+        let is_ordered = comparison.is_plain() && kind.is_ordered_like(comparison.leaf);
         let is_signed = matches!(
             kind,
             Kind::Signed
                 | Kind::Decimal { .. }
                 | Kind::Date
                 | Kind::HybridDate
-                | Kind::Time(_)
                 | Kind::Timestamp(..)
         );
         let stored = (is_ordered && is_signed)
-            .then(|| stored_range(kind, operator, constant))
-            .transpose()?;
+            .then(|| stored_range(kind, &comparison))
+            .flatten();
         Ok(Self {
-            operator,
-            constant,
+            comparison,
+            is_ordered,
             stored,
         })
     }
 
-    fn may_match(&self, range: [Scalar<'_>; 2]) -> bool {
-        match (range[0], self.constant) {
-            (Scalar::Bytes(_), Scalar::Text(_)) => {}
-            // Parsed text has another order than its bytes.
-            (Scalar::Bytes(_), _) => return true,
-            (Scalar::Float32(_) | Scalar::Float64(_), _) if self.operator.accepts(None) => {
-                return true;
-            }
-            _ => {}
+    fn may_match(&self, range: [Value<'_>; 2]) -> bool {
+        let operator = self.comparison.operator;
+        // The bounds of floats say nothing about NaN.
+        let may_match_nan =
+            matches!(range[0], Value::Float32(_) | Value::Float64(_)) && operator.accepts(None);
+        if !self.is_ordered || may_match_nan {
+            return true;
         }
-        let [Ok(Some(low)), Ok(Some(high))] = range.map(|bound| bound.compare(self.constant))
-        else {
+        let order = |bound| match bound {
+            // A writer may cut a text in the middle of a character.
+            Value::Bytes(bytes) => Ok(bytes.partial_cmp(&self.comparison.text[..])),
+            _ => self.comparison.order(bound),
+        };
+        let [Ok(Some(low)), Ok(Some(high))] = range.map(order) else {
             return true;
         };
         // If the bounds lie on both sides of the constant, a value may equal it.
         let middle = if low == high { low } else { Ordering::Equal };
         [low, middle, high]
             .into_iter()
-            .any(|order| self.operator.accepts(Some(order)))
+            .any(|order| operator.accepts(Some(order)))
     }
 
     /// None of `rows` may be null.
@@ -258,85 +255,113 @@ impl<'a> Comparison<'a> {
         rows: &BooleanBuffer,
         failures: &mut Failures,
     ) -> BooleanBuffer {
-        let stored = self.stored.filter(|_| column.integers.len() == rows.len());
-        let found = match (stored, column.kind, self.constant, self.operator) {
-            (Some((first, last)), ..) if first > last => BooleanBuffer::new_unset(rows.len()),
-            (Some((first, last)), ..) => {
-                let span = last.abs_diff(first);
-                retain_values(rows, &column.integers, |value| {
-                    value.wrapping_sub(first).cast_unsigned() <= span
-                })
+        let operator = self.comparison.operator;
+        let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
+        let found = match (&self.stored, column.integers(), &column.texts) {
+            (Some(range), Some(Integers::Narrow(values)), _) => in_range(rows, values, range),
+            (Some(range), Some(Integers::Wide(values)), _) => in_range(rows, values, range),
+            (_, _, Some(texts)) if self.is_ordered && is_equality => {
+                equal_texts(rows, texts, &self.comparison.text)
             }
-            (_, Kind::Text, Scalar::Text(text), Operator::Equal | Operator::NotEqual) => {
-                equal_texts(rows, &column.texts, text)
-            }
-            _ => {
-                return retain(rows, |row| {
-                    match column
-                        .stored_scalar(row)
-                        .and_then(|value| value.compare(self.constant))
-                    {
-                        Ok(order) => self.operator.accepts(order),
-                        Err(error) => {
-                            failures.insert(row, error.in_column(&column.name));
-                            true
-                        }
-                    }
-                });
-            }
+            _ => return self.evaluate_each(column, rows, failures),
         };
-        if self.operator == Operator::NotEqual {
+        if operator == Operator::NotEqual {
             rows ^ &found
         } else {
             found
         }
     }
-}
 
-/// Translates a comparison to stored integers. Bisection keeps it equal to [`Scalar::compare`].
-fn stored_range(kind: Kind, operator: Operator, constant: Scalar<'_>) -> Result<(i64, i64)> {
-    let (start, end) = (i128::from(i64::MIN), i128::from(i64::MAX) + 1);
-    let first = |order| -> Result<i128> {
-        let (mut low, mut high) = (start, end);
-        while low < high {
-            let middle = (low + high) >> 1;
-            if kind
-                .integer(Scalar::Integer(middle).to_integer()?)
-                .compare(constant)?
-                < Some(order)
+    fn evaluate_each(
+        &self,
+        column: &Column,
+        rows: &BooleanBuffer,
+        failures: &mut Failures,
+    ) -> BooleanBuffer {
+        // A dictionary that is smaller than the batch is tested in place of the rows.
+        if let Some(coded) = column
+            .coded
+            .as_ref()
+            .filter(|it| it.texts.len() < rows.len())
+        {
+            let texts = coded
+                .texts
+                .iter()
+                .map(|text| Value::Text(text.unwrap_or_default()));
+            if let Ok(results) = texts
+                .map(|it| self.comparison.accepts(it))
+                .collect::<Result<Vec<_>>>()
             {
-                low = middle + 1;
-            } else {
-                high = middle;
+                return retain_values(rows, &coded.codes, |code| {
+                    results.get(code.as_usize()) == Some(&true)
+                });
             }
         }
-        Ok(low)
-    };
-    let (equal, greater) = (first(Ordering::Equal)?, first(Ordering::Greater)?);
-    let range = match operator {
-        Operator::Equal | Operator::NotEqual => equal..greater,
-        Operator::Less => start..equal,
-        Operator::LessOrEqual => start..greater,
-        Operator::Greater => greater..end,
-        Operator::GreaterOrEqual => equal..end,
-    };
-    // Only an empty range has an end that does not fit.
-    Ok(range
-        .start
-        .try_into()
-        .ok()
-        .zip((range.end - 1).try_into().ok())
-        .unwrap_or((1, 0)))
+        retain(rows, |row| {
+            let result = column
+                .stored_value(row)
+                .and_then(|value| self.comparison.accepts(value));
+            result.unwrap_or_else(|error| {
+                failures.insert(row, error.in_column(&column.name));
+                true
+            })
+        })
+    }
 }
 
-fn equal_texts(rows: &BooleanBuffer, texts: &StringViewArray, text: &str) -> BooleanBuffer {
+/// Translates a comparison to stored integers, unless it fails for some. Bisection keeps it equal
+/// to [`Comparison::order`].
+fn stored_range(kind: Kind, comparison: &Comparison<'_>) -> Option<Range<i128>> {
+    let all = i128::from(i64::MIN)..i128::from(i64::MAX) + 1;
+    let first = |order| {
+        let mut range = all.clone();
+        while !range.is_empty() {
+            let middle = (range.start + range.end) >> 1;
+            if comparison
+                .order(kind.integer(middle.try_into().ok()?))
+                .ok()??
+                < order
+            {
+                range.start = middle + 1;
+            } else {
+                range.end = middle;
+            }
+        }
+        Some(range.start)
+    };
+    let equal = first(Ordering::Equal)?;
+    let greater = first(Ordering::Greater)?;
+    Some(match comparison.operator {
+        Operator::Equal | Operator::NotEqual => equal..greater,
+        Operator::Less => all.start..equal,
+        Operator::LessOrEqual => all.start..greater,
+        Operator::Greater => greater..all.end,
+        Operator::GreaterOrEqual => equal..all.end,
+    })
+}
+
+fn in_range<N>(rows: &BooleanBuffer, values: &[N], range: &Range<i128>) -> BooleanBuffer
+where
+    N: Copy + Bounded + Ord + Into<i128> + TryFrom<i128>,
+{
+    let first = N::try_from(range.start.max(N::min_value().into()));
+    let last = N::try_from((range.end - 1).min(N::max_value().into()));
+    match (first, last) {
+        (Ok(first), Ok(last)) => {
+            retain_values(rows, values, |value| (first <= value) & (value <= last))
+        }
+        _ => BooleanBuffer::new_unset(rows.len()),
+    }
+}
+
+fn equal_texts(rows: &BooleanBuffer, texts: &StringViewArray, text: &[u8]) -> BooleanBuffer {
     // A view holds a text of up to 12 bytes, or else starts with its length and first 4 bytes.
-    let expected = arrow_array::builder::make_view(text.as_bytes(), 0, 0);
+    let expected = arrow_array::builder::make_view(text, 0, 0);
     if text.len() <= 12 {
         return retain_values(rows, texts.views(), |view| view == expected);
     }
     let similar = retain_values(rows, texts.views(), |view| (view ^ expected) << 64 == 0);
-    retain(&similar, |row| texts.value(row) == text)
+    retain(&similar, |row| texts.value(row).as_bytes() == text)
 }
 
 fn retain(rows: &BooleanBuffer, mut test: impl FnMut(usize) -> bool) -> BooleanBuffer {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use crate::Row;
+use crate::row::value::Moment;
 
 /// Options for saving rows as Parquet.
 ///
@@ -34,7 +35,7 @@ impl ParquetFormat {
 }
 
 /// The type of a Parquet column that holds single values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Row)]
 #[non_exhaustive]
 pub enum ColumnType {
     /// True or false.
@@ -83,7 +84,7 @@ pub enum ColumnType {
 }
 
 /// The resolution of a time or timestamp in Parquet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Row)]
 #[non_exhaustive]
 pub enum TimeUnit {
     /// Three digits after the second.
@@ -95,11 +96,22 @@ pub enum TimeUnit {
 }
 
 impl TimeUnit {
-    pub(super) fn nanoseconds(self) -> i128 {
+    #[inline(always)]
+    pub(super) fn moment(self, count: i64) -> Moment {
         match self {
-            Self::Milliseconds => 1_000_000,
-            Self::Microseconds => 1_000,
-            Self::Nanoseconds => 1,
+            Self::Milliseconds => Moment::of::<1_000>(count),
+            Self::Microseconds => Moment::of::<1_000_000>(count),
+            Self::Nanoseconds => Moment::of::<1_000_000_000>(count),
+        }
+    }
+
+    /// Returns `None` if the count is not whole or overflows.
+    #[inline(always)]
+    pub(super) fn count(self, time: Moment) -> Option<i64> {
+        match self {
+            Self::Milliseconds => time.count::<1_000>(),
+            Self::Microseconds => time.count::<1_000_000>(),
+            Self::Nanoseconds => time.count::<1_000_000_000>(),
         }
     }
 }

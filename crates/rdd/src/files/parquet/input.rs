@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arrow_schema::{DataType, FieldRef, Fields};
 use parquet::arrow::{ProjectionMask, parquet_to_arrow_field_levels, parquet_to_arrow_schema};
-use parquet::basic::{ConvertedType, Type as PhysicalType};
+use parquet::basic::{ConvertedType, Encoding, Type as PhysicalType};
 use parquet::errors::Result;
 use parquet::file::metadata::ParquetMetaData;
 use parquet::schema::types::{ColumnDescPtr, SchemaDescPtr, SchemaDescriptor, Type, TypePtr};
@@ -28,22 +28,8 @@ pub(crate) struct ParquetInput {
 }
 
 impl ParquetInput {
-    /// Opens the file to read the Arrow types that its writer recorded.
-    pub(crate) fn for_arrow(file: &InputFile) -> io::Result<Self> {
-        let metadata = read_footer(file).map_err(io_error)?;
-        let footer = metadata.file_metadata();
-        let schema = footer.schema_descr_ptr();
-        let arrow = parquet_to_arrow_schema(&schema, footer.key_value_metadata());
-        Ok(Self {
-            file: file.clone(),
-            fields: arrow.map_err(io_error)?.fields,
-            metadata,
-            schema,
-        })
-    }
-
     /// Opens the file to read the arrays that [`Column::load`] takes.
-    pub(crate) fn for_rows(file: &InputFile) -> io::Result<Self> {
+    pub(crate) fn open(file: &InputFile) -> io::Result<Self> {
         let metadata = read_footer(file).map_err(io_error)?;
         let root = metadata.file_metadata().schema_descr().root_schema_ptr();
         let schema = Arc::new(SchemaDescriptor::new(
@@ -70,11 +56,28 @@ impl ParquetInput {
         parquet_to_arrow_schema(schema, None).map_err(io_error)
     }
 
-    pub(crate) fn column_names(&self) -> Vec<String> {
-        self.fields
-            .iter()
-            .map(|field| field.name().clone())
-            .collect()
+    /// Makes the decoder return the codes of a top-level column of text, if it has dictionaries.
+    pub(super) fn keep_dictionary(&mut self, index: usize, leaf: Option<usize>) {
+        let has_dictionaries = |leaf: usize| {
+            let mut chunks = self
+                .metadata
+                .row_groups()
+                .iter()
+                .map(|group| group.column(leaf));
+            chunks.all(|chunk| {
+                chunk
+                    .encodings()
+                    .any(|it| matches!(it, Encoding::RLE_DICTIONARY | Encoding::PLAIN_DICTIONARY))
+            })
+        };
+        if *self.fields[index].data_type() == DataType::Utf8View
+            && leaf.is_some_and(has_dictionaries)
+        {
+            let mut fields = self.fields.to_vec();
+            let coded = DataType::Dictionary(DataType::Int32.into(), DataType::Utf8.into());
+            fields[index] = fields[index].as_ref().clone().with_data_type(coded).into();
+            self.fields = fields.into();
+        }
     }
 
     /// Returns the top-level columns, without values.

@@ -4,10 +4,12 @@ use arrow_schema::DataType;
 use parquet::basic::{ConvertedType, LogicalType, Type as PhysicalType};
 use parquet::schema::types::{ColumnDescriptor, Type};
 
+use rdd_types::digits::Digits;
+
 use super::dialect::rebase;
 use super::format::TimeUnit;
-use super::scalar::{Scalar, Zone};
-use crate::files::cell::RowError;
+use crate::row::schema::Leaf;
+use crate::row::value::{Moment, RowError, Value, Zone};
 
 /// A type whose bytes are not decoded, and must not be taken for text.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,9 +40,9 @@ impl Opaque {
 
     #[cold]
     pub(super) fn error(self) -> RowError {
-        RowError::Schema(
-            format!("the type {self:?} is not decoded: cast it when you write the file").into(),
-        )
+        RowError::schema(format!(
+            "the type {self:?} is not decoded: cast it when you write the file"
+        ))
     }
 }
 
@@ -59,14 +61,14 @@ pub(super) enum Kind {
     Timestamp(TimeUnit, Zone),
     /// The timestamp of Impala, Hive and Spark.
     Int96,
+    /// The same, for a field that gets its whole microseconds.
+    Int96Micros,
     Uuid,
     Text,
     Boolean,
     Float32,
     Float64,
     Bytes,
-    /// Integers, such as durations, whose unit differs between the files. They cannot be read.
-    Ambiguous,
     /// All values are null.
     Null,
     /// The value of a partition directory.
@@ -97,7 +99,7 @@ impl Kind {
             DataType::Date32 => Self::Date,
             DataType::Time32(stored) | DataType::Time64(stored) => Self::Time(unit(stored)),
             DataType::Timestamp(stored, None) => Self::Timestamp(unit(stored), Zone::Local),
-            DataType::Timestamp(stored, _) => Self::Timestamp(unit(stored), Zone::Utc),
+            DataType::Timestamp(stored, _) => Self::Timestamp(unit(stored), Zone::UTC),
             DataType::Utf8View => Self::Text,
             _ if data_type.is_signed_integer() => Self::Signed,
             _ if data_type.is_unsigned_integer() => Self::Unsigned,
@@ -121,42 +123,71 @@ impl Kind {
         }
     }
 
-    /// Returns any value of this kind, unless it is text or no single value.
-    pub(super) fn sample(self) -> Option<Scalar<'static>> {
+    /// Returns the type of a field that holds these values, unless they are text or no single ones.
+    pub(super) fn leaf(self) -> Option<Leaf> {
         Some(match self {
-            Self::Text | Self::Bytes | Self::Null | Self::Directory => return None,
-            Self::List | Self::Map | Self::Struct => return None,
-            Self::Boolean => Scalar::Boolean(false),
-            Self::Float32 => Scalar::Float32(0.0),
-            Self::Float64 => Scalar::Float64(0.0),
-            Self::Int96 | Self::Uuid => self.bytes(&[0; 16]),
-            _ => self.integer(0),
+            Self::Signed | Self::Unsigned | Self::Int96Micros | Self::Decimal { .. } => {
+                Leaf::Decimal
+            }
+            Self::Date | Self::HybridDate => Leaf::Date,
+            Self::Time(_) => Leaf::Time,
+            Self::Timestamp(_, Zone::Local) => Leaf::LocalTimestamp,
+            Self::Timestamp(..) => Leaf::Timestamp,
+            Self::Uuid => Leaf::Uuid,
+            Self::Boolean => Leaf::Boolean,
+            Self::Float32 => Leaf::Float32,
+            Self::Float64 => Leaf::Float64,
+            _ => return None,
         })
+    }
+
+    /// Returns whether all values convert to `leaf` in their stored order.
+    pub(super) fn is_ordered_like(self, leaf: Leaf) -> bool {
+        match self {
+            Self::Signed | Self::Unsigned | Self::Decimal { .. } => leaf.is_number(),
+            Self::Float32 | Self::Float64 => matches!(leaf, Leaf::Float32 | Leaf::Float64),
+            Self::Date | Self::HybridDate => matches!(leaf, Leaf::Date | Leaf::LocalTimestamp),
+            Self::Timestamp(_, Zone::Offset(_)) => leaf.is_instant(),
+            Self::Text | Self::Bytes => leaf.is_text() || leaf == Leaf::Char,
+            _ => self.leaf() == Some(leaf),
+        }
     }
 
     /// Interprets a stored integer. Except for `Unsigned`, this preserves the order.
     #[inline]
-    pub(super) fn integer(self, stored: i64) -> Scalar<'static> {
-        let nanoseconds = |unit: TimeUnit| i128::from(stored) * unit.nanoseconds();
+    pub(super) fn integer(self, stored: i64) -> Value<'static> {
+        // A date is stored in 32 bits.
+        let date = |days: i64| {
+            Value::Date(
+                days.try_into()
+                    .unwrap_or(if days < 0 { i32::MIN } else { i32::MAX }),
+            )
+        };
         match self {
-            Self::Unsigned => Scalar::Integer(stored.cast_unsigned().into()),
-            Self::Decimal { scale } => Scalar::Decimal(stored.into(), scale),
-            Self::Date => Scalar::Date(stored),
-            Self::HybridDate => Scalar::Date(rebase(stored)),
-            Self::Time(unit) => Scalar::Time(nanoseconds(unit)),
-            Self::Timestamp(unit, zone) => Scalar::Timestamp(nanoseconds(unit), zone),
-            _ => Scalar::Integer(stored.into()),
+            Self::Unsigned => Value::Integer(stored.cast_unsigned().into()),
+            Self::Decimal { scale } => Value::Decimal(Digits {
+                digits: stored.into(),
+                scale,
+            }),
+            Self::Date => date(stored),
+            Self::HybridDate => date(rebase(stored)),
+            Self::Time(unit) => Value::Time(unit.moment(stored)),
+            Self::Timestamp(unit, zone) => Value::Timestamp(unit.moment(stored), zone),
+            _ => Value::Integer(stored.into()),
         }
     }
 
     /// Interprets stored bytes.
-    pub(super) fn bytes(self, stored: &[u8]) -> Scalar<'_> {
+    pub(super) fn bytes(self, stored: &[u8]) -> Value<'_> {
         let typed = match self {
-            Self::Uuid => uuid::Uuid::from_slice(stored).ok().map(Scalar::Uuid),
-            Self::Int96 => int96(stored),
+            Self::Uuid => stored.try_into().ok().map(Value::Uuid),
+            Self::Int96 => int96(stored)
+                .and_then(Moment::of_nanos)
+                .map(|it| Value::Timestamp(it, Zone::Unstated)),
+            Self::Int96Micros => int96(stored).map(|nanos| Value::Integer(nanos.div_euclid(1_000))),
             _ => None,
         };
-        typed.unwrap_or(Scalar::Bytes(stored))
+        typed.unwrap_or(Value::Bytes(stored))
     }
 }
 
@@ -177,8 +208,8 @@ pub(super) fn recorded_unit(data_type: &DataType) -> Option<&'static str> {
     }
 }
 
-/// Decodes the nanoseconds of a day, followed by its Julian day number.
-fn int96(stored: &[u8]) -> Option<Scalar<'static>> {
+/// Decodes the nanoseconds of a day, followed by its Julian day number, to nanoseconds since 1970.
+fn int96(stored: &[u8]) -> Option<i128> {
     const JULIAN_DAY_OF_1970: i64 = 2_440_588;
     let nanoseconds = i64::from_le_bytes(*stored.first_chunk()?);
     let days = i64::from(i32::from_le_bytes(*stored.last_chunk()?)) - JULIAN_DAY_OF_1970;
@@ -186,6 +217,5 @@ fn int96(stored: &[u8]) -> Option<Scalar<'static>> {
     let microseconds = days
         .wrapping_mul(86_400_000_000)
         .wrapping_add(nanoseconds / 1_000);
-    let nanoseconds = i128::from(microseconds) * 1_000 + i128::from(nanoseconds % 1_000);
-    Some(Scalar::Timestamp(nanoseconds, Zone::Unstated))
+    Some(i128::from(microseconds) * 1_000 + i128::from(nanoseconds % 1_000))
 }

@@ -2,14 +2,17 @@
 
 use arrow_array::cast::AsArray;
 use arrow_array::{Array, ArrayRef, RecordBatch};
-use arrow_schema::SchemaRef;
+use arrow_schema::{DataType, SchemaRef};
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
 use parquet::arrow::{ArrowSchemaConverter, ArrowWriter};
-use parquet::basic::{Compression, ZstdLevel};
+use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::errors::Result;
 use parquet::file::properties::WriterProperties;
+use parquet::schema::types::ColumnPath;
 use rustc_hash::FxHashSet;
 
 use super::column_order::WithTypeOrder;
+use crate::files::layout::ROOT;
 use crate::files::save::{PartRows, PartWriter};
 
 /// Fewer values say too little about the rest of their column.
@@ -33,7 +36,7 @@ impl<'a> ParquetOutput<'a> {
         rows: &PartRows<'_, T>,
         file: &'a mut PartWriter,
     ) -> Self {
-        let is_stored = |i: &usize| !rows.partition_columns.contains(schema.field(*i).name());
+        let is_stored = |index: &usize| !rows.omitted.contains(&rows.layout[ROOT].members[*index]);
         Self {
             stored: (0..schema.fields().len()).filter(is_stored).collect(),
             schema,
@@ -77,18 +80,35 @@ impl<'a> ParquetOutput<'a> {
         let schema = first.schema();
         let mut properties = WriterProperties::builder().set_compression(self.compression);
         for (field, values) in schema.fields().iter().zip(first.columns()) {
-            if is_mostly_distinct(values) {
-                let path = field.name().as_str().into();
-                properties = properties.set_column_dictionary_enabled(path, false);
+            if !is_mostly_distinct(values) {
+                continue;
+            }
+            let path = ColumnPath::from(field.name().as_str());
+            properties = properties.set_column_dictionary_enabled(path.clone(), false);
+            if is_stored_as_integer(field.data_type()) {
+                // Packed differences are smaller than compressed integers, and faster to make.
+                properties =
+                    properties.set_column_encoding(path.clone(), Encoding::DELTA_BINARY_PACKED);
+                if self.compression == Compression::SNAPPY {
+                    properties = properties.set_column_compression(path, Compression::UNCOMPRESSED);
+                }
             }
         }
         let leaves = ArrowSchemaConverter::new().convert(&schema)?.num_columns();
-        ArrowWriter::try_new(
-            WithTypeOrder::new(file, leaves),
-            schema,
-            Some(properties.build()),
-        )
+        // Arrow's own schema would only tell readers the widths that the builders have used.
+        let options = ArrowWriterOptions::new()
+            .with_properties(properties.build())
+            .with_skip_arrow_metadata(true);
+        ArrowWriter::try_new_with_options(WithTypeOrder::new(file, leaves), schema, options)
     }
+}
+
+/// Narrower and unsigned integers are left out, because not every reader unpacks them.
+fn is_stored_as_integer(data_type: &DataType) -> bool {
+    matches!(
+        data_type,
+        DataType::Int32 | DataType::Int64 | DataType::Decimal64(..) | DataType::Timestamp(..)
+    )
 }
 
 /// A dictionary of such values takes most of the time of a save, and is then given up.

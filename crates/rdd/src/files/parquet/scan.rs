@@ -1,25 +1,19 @@
 //! Reads the rows of one split of a Parquet dataset.
 
 use std::io;
-use std::mem::needs_drop;
 
 use arrow_buffer::BooleanBuffer;
 
 use super::column::Column;
-use super::de::read_row;
-use super::field_path::Identify;
+use super::cursor::{Cursor, WholeColumn};
 use super::filter::{Failures, Filter};
-use super::schema::DatasetSchema;
-use super::whole_columns::WholeColumns;
-use crate::data::Data;
+use super::schema::{DatasetSchema, RowColumns};
+use crate::Row;
 use crate::files::bad_rows::Place;
-use crate::files::buffered;
-use crate::files::cell::RowError;
 use crate::files::condition::{Test, Tree};
-use crate::files::file_system::invalid_data;
-use crate::files::row_type::RowType;
+use crate::files::layout::ROOT;
 use crate::files::rows::{FileSplit, RowSink};
-use crate::storage::batch::batch_length;
+use crate::storage::batch::{BATCH_BYTES, batch_length};
 use crate::storage::task::Halt;
 
 /// Enough rows to amortize the decoder's cost per batch, and few enough for the L2 cache.
@@ -27,54 +21,66 @@ const BATCH_ROWS: usize = 4096;
 
 /// What all tasks of a dataset share.
 pub(crate) struct Scan {
-    pub(crate) row_type: RowType,
-    pub(crate) identify: Identify,
     pub(crate) schema: DatasetSchema,
     pub(crate) condition: Tree<Test>,
 }
 
 struct Batch<'a> {
-    root: &'a mut Column,
-    selected: BooleanBuffer,
+    root: &'a Column,
+    rows: usize,
+    /// The rows that meet the condition or have failed it.
+    selected: &'a [usize],
     failures: Failures,
     /// The number of the first row in the file, counted from 1.
     first_row: u64,
-    /// A bound for the size of one row.
-    row_bytes: usize,
 }
 
 impl Batch<'_> {
-    /// Returns `None` unless all rows convert, so that `read_rows` alone reports errors.
-    fn read_columns<T: Data>(&self, code: &WholeColumns<T>, indices: &[usize]) -> Option<Vec<T>> {
-        if !self.failures.is_empty() {
-            return None;
-        }
-        let first: T = read_row(self.root, indices[0]).ok()?;
-        let order = self.root.bound_order()?;
-        let mut rows = vec![first; indices.len()];
-        code.read(self.root, order, indices, &mut rows)?;
-        (!buffered::is_pending()).then_some(rows)
-    }
-
-    fn read_rows<T: Data>(
-        &mut self,
-        split: &FileSplit<'_>,
-        indices: &[usize],
+    /// Builds the selected rows, which `build` cannot fail to do.
+    #[inline(always)]
+    fn build_all<T: Row>(
+        &self,
+        build: impl Fn(usize) -> T,
         rows: &mut RowSink<'_, T>,
     ) -> Result<(), Halt> {
-        for &row in indices {
-            if self.failures.is_empty()
-                && let Ok(value) = read_row(self.root, row)
-                && !buffered::is_pending()
-            {
-                rows.push(value, self.row_bytes)?;
-                continue;
-            }
+        if T::ALLOCATES {
+            // Allocations are freed fastest if each row is used before the next is built.
+            return self.selected.iter().try_for_each(|row| {
+                let value = build(*row);
+                let bytes = value.heap_bytes();
+                rows.push(value, bytes)
+            });
+        }
+        // Shared text is in memory already, so only the number of rows needs a limit.
+        for chunk in self.selected.chunks(batch_length::<T>()) {
+            rows.push_batch(
+                chunk
+                    .iter()
+                    .map(
+                        #[inline(always)]
+                        |row| build(*row),
+                    )
+                    .collect(),
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Reads the rows one by one, and reports those that fail.
+    fn read_each<T: Row>(
+        mut self,
+        split: &FileSplit<'_>,
+        rows: &mut RowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        for &row in self.selected {
             let place = Place::Table(split.file, self.first_row.saturating_add(row as u64));
-            let failure = self.failures.remove(&row);
-            match failure.map_or_else(|| read_leniently(self.root, row), Err) {
-                Ok(value) => rows.push(value, self.row_bytes)?,
-                Err(error @ RowError::Schema(_)) => return Err(place.error(&error)),
+            let read = || T::read(&mut Cursor::new(split.layout, ROOT, self.root, row));
+            match self.failures.remove(&row).map_or_else(read, Err) {
+                Ok(value) => {
+                    let bytes = value.heap_bytes();
+                    rows.push(value, bytes)?;
+                }
+                Err(error) if error.affects_all_rows() => return Err(place.error(&error)),
                 Err(error) => rows.reject(place, b"", &error)?,
             }
         }
@@ -83,28 +89,28 @@ impl Batch<'_> {
 }
 
 impl Scan {
-    pub(crate) fn read<T: Data>(
+    pub(crate) fn read<T: Row>(
         &self,
         split: &FileSplit<'_>,
         rows: &mut RowSink<'_, T>,
     ) -> Result<(), Halt> {
-        // Values on the heap are freed fastest if each row is used before the next is built.
-        let code = WholeColumns::<T>::of_type().filter(|_| !needs_drop::<T>());
-        let mut indices = Vec::new();
-        self.for_each_batch(split, &mut |mut batch| {
-            indices.clear();
-            if batch.selected.count_set_bits() == batch.selected.len() {
-                indices.extend(0..batch.selected.len());
-            } else {
-                indices.extend(batch.selected.set_indices());
+        self.for_each_batch(split, &mut |batch| {
+            let column = WholeColumn {
+                layout: split.layout,
+                slot: ROOT,
+                column: batch.root,
+                rows: batch.rows,
+                selected: batch.selected,
+                optional: None,
+            };
+            // A dictionary can repeat a long text in any number of rows that each copy it.
+            let is_bounded = !T::ALLOCATES
+                || batch.root.row_bytes.saturating_mul(batch.selected.len()) <= 16 * BATCH_BYTES;
+            let may_succeed = batch.failures.is_empty() && is_bounded;
+            match may_succeed.then(|| T::read_column(column)).flatten() {
+                Some(build) => batch.build_all(build, rows),
+                None => batch.read_each(split, rows),
             }
-            for chunk in indices.chunks(batch_length::<T>()) {
-                match code.as_ref().and_then(|it| batch.read_columns(it, chunk)) {
-                    Some(values) => rows.push_batch(values)?,
-                    None => batch.read_rows(split, chunk, rows)?,
-                }
-            }
-            Ok(())
         })
     }
 
@@ -113,30 +119,20 @@ impl Scan {
         split: &FileSplit<'_>,
         f: &mut dyn FnMut(Batch<'_>) -> Result<(), Halt>,
     ) -> Result<(), Halt> {
-        let failed = |error| split.file.error(error);
-        let (input, stored) = self
-            .schema
-            .open(split.file, self.identify)
-            .map_err(failed)?;
-        let mut filter = Filter::new(&self.condition, split.file, &stored).map_err(failed)?;
-        let selected = self
-            .select_columns(split, &input.column_names())
-            .map_err(failed)?;
-        let fields = selected.iter().map(|(index, name)| {
-            let mut column = stored[*index].clone();
-            column.name.clone_from(name);
-            column
-        });
-        let mut root = Column::of_rows(
-            fields.collect(),
-            self.row_type.partition_columns(split.file),
-        );
-        let mut decoded = Vec::from_iter(
-            selected
-                .iter()
-                .map(|(index, _)| *index)
-                .chain(filter.columns()),
-        );
+        let failed = |error: io::Error| split.file.error(error);
+        let (mut input, stored) = self.schema.open(split.file).map_err(failed)?;
+        let RowColumns { mut root, read } =
+            RowColumns::bind(split.file, &stored, split.layout).map_err(failed)?;
+        for (column, index) in root
+            .children
+            .iter()
+            .zip(&read)
+            .filter(|(it, _)| it.has_few_values)
+        {
+            input.keep_dictionary(*index, column.leaf);
+        }
+        let mut filter = Filter::new(&self.condition, split, &stored).map_err(failed)?;
+        let mut decoded = Vec::from_iter(read.iter().copied().chain(filter.columns()));
         decoded.sort_unstable();
         decoded.dedup();
         if decoded.is_empty() && !stored.is_empty() {
@@ -146,6 +142,8 @@ impl Scan {
         // Assume row groups of equal size, and assign each to the split that contains its midpoint.
         let share = split.file.version.length.unwrap_or(0) / input.row_groups().len().max(1) as u64;
         let mut first_row = 1u64;
+        let all = Vec::from_iter(0..BATCH_ROWS);
+        let mut some = Vec::new();
         for (group, row_count) in input.row_groups().enumerate() {
             if !split.range.contains(&(share * group as u64 + share / 2))
                 || !filter.may_match(&input, group)
@@ -155,65 +153,36 @@ impl Scan {
             }
             let mut batches = input.batches(group, &decoded, BATCH_ROWS).map_err(failed)?;
             while let Some(batch) = batches.next_batch().map_err(failed)? {
+                let rows = batch.num_rows();
                 let array = |index| batch.column(decoded.partition_point(|other| *other < index));
-                let row_bytes = root.load_fields(selected.iter().map(|(index, _)| array(*index)));
-                let (selected, failures) = filter.select(batch.num_rows(), &array);
-                f(Batch {
-                    root: &mut root,
-                    selected,
-                    failures,
-                    first_row,
-                    row_bytes,
-                })?;
-                first_row = first_row.saturating_add(batch.num_rows() as u64);
+                let (selection, failures) = filter.select(rows, &array);
+                let selected = selected_rows(&selection, &all, &mut some);
+                if !selected.is_empty() {
+                    root.load_fields(read.iter().map(|index| array(*index)));
+                    f(Batch {
+                        root: &root,
+                        rows,
+                        selected,
+                        failures,
+                        first_row,
+                    })?;
+                }
+                first_row = first_row.saturating_add(rows as u64);
             }
         }
         Ok(())
     }
-
-    fn select_columns(
-        &self,
-        split: &FileSplit<'_>,
-        names: &[String],
-    ) -> io::Result<Vec<(usize, String)>> {
-        let row_type = self.row_type;
-        let refuse = |problem| {
-            Err(invalid_data(format!(
-                "the columns {names:?} {problem}: read them into a struct with these names"
-            )))
-        };
-        if row_type.is_positional() {
-            if row_type != RowType::Sequence(Some(names.len())) {
-                return refuse("do not fit the type");
-            } else if self.schema.first_names.as_deref() != Some(names) {
-                return refuse("differ from those of the first file");
-            }
-        }
-        let selected = row_type.select(names)?;
-        if selected.is_empty()
-            && row_type.partition_columns(split.file).len() < row_type.fields().len()
-        {
-            return refuse("match no field");
-        }
-        Ok(selected)
-    }
 }
 
-/// Under `flatten` and in untagged enums, serde does not say what it expects. So if a row fails
-/// with its dates and times as integers, they are offered as text.
-#[cold]
-fn read_leniently<T: Data>(root: &mut Column, row: usize) -> Result<T, RowError> {
-    #[inline(never)]
-    fn read<T: Data>(root: &Column, row: usize) -> Result<T, RowError> {
-        buffered::clear_notes();
-        let mut result = read_row(root, row);
-        buffered::verify(&mut result);
-        result
+fn selected_rows<'a>(
+    selection: &BooleanBuffer,
+    all: &'a [usize],
+    some: &'a mut Vec<usize>,
+) -> &'a [usize] {
+    if selection.count_set_bits() == selection.len() {
+        return &all[..selection.len()];
     }
-    read(root, row).or_else(|error| {
-        root.prefer_text(true);
-        let result = read(root, row);
-        root.prefer_text(false);
-        result.map_err(|_| error)
-    })
+    some.clear();
+    some.extend(selection.set_indices());
+    some
 }

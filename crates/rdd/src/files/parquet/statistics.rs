@@ -4,7 +4,7 @@ use parquet::basic::{ColumnOrder, SortOrder};
 use parquet::file::statistics::{Statistics, ValueStatistics};
 
 use super::kind::Kind;
-use super::scalar::Scalar;
+use crate::row::value::Value;
 
 /// Returns a lower and an upper bound, if they can be trusted. They say nothing about NaN, and
 /// need not occur in the chunk, because writers truncate text.
@@ -12,7 +12,7 @@ pub(super) fn bounds(
     statistics: &Statistics,
     order: ColumnOrder,
     kind: Kind,
-) -> Option<[Scalar<'_>; 2]> {
+) -> Option<[Value<'_>; 2]> {
     fn both<T>(statistics: &ValueStatistics<T>) -> Option<[&T; 2]> {
         Some([statistics.min_opt()?, statistics.max_opt()?])
     }
@@ -25,19 +25,18 @@ pub(super) fn bounds(
         _ => return None,
     };
     Some(match (statistics, kind) {
-        (_, Kind::Ambiguous) => return None,
         (_, Kind::Unsigned) if !is_unsigned_order_known => return None,
         (Statistics::Int32(values), Kind::Unsigned) => {
             both(values)?.map(|value| kind.integer(value.cast_unsigned().into()))
         }
         (Statistics::Int32(values), _) => both(values)?.map(|value| kind.integer((*value).into())),
         (Statistics::Int64(values), _) => both(values)?.map(|value| kind.integer(*value)),
-        (Statistics::Boolean(values), _) => both(values)?.map(|value| Scalar::Boolean(*value)),
-        (Statistics::Float(values), _) => both(values)?.map(|value| Scalar::Float32(*value)),
-        (Statistics::Double(values), _) => both(values)?.map(|value| Scalar::Float64(*value)),
+        (Statistics::Boolean(values), _) => both(values)?.map(|value| Value::Boolean(*value)),
+        (Statistics::Float(values), _) => both(values)?.map(|value| Value::Float32(*value)),
+        (Statistics::Double(values), _) => both(values)?.map(|value| Value::Float64(*value)),
         _ if !is_unsigned_order_known => return None,
         (Statistics::ByteArray(values), Kind::Text | Kind::Bytes) => {
-            both(values)?.map(|value| Scalar::Bytes(value.data()))
+            both(values)?.map(|value| Value::Bytes(value.data()))
         }
         // Decimals are left out: truncating their bytes, as writers may, changes their magnitude.
         (Statistics::FixedLenByteArray(values), Kind::Uuid) => {
