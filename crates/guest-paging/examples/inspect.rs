@@ -17,25 +17,45 @@ const USAGE: &str = "usage: inspect DUMP [--kernel] [REGISTER=VALUE...] [ADDRESS
 Without an address, prints the pages of the process that ran on the first processor. --kernel adds
 the kernel's pages. With addresses, prints the translation of each, and the 16 bytes there.
 
-Numbers are hexadecimal. An x86 dump has cr0, cr3 and cr4; pass another cr3 for another process.
-An arm64 dump has no system registers, so pass sctlr, tcr, ttbr0 and ttbr1.";
+Numbers are hexadecimal. An x86 dump has cr0, cr3 and cr4, and its header stands in for efer. Pass
+another cr3 for another process. An arm64 dump has no system registers, so pass sctlr, tcr, ttbr0
+and ttbr1.";
 
 fn main() -> Result<()> {
-    let mut arguments = std::env::args().skip(1);
-    let path = arguments.next().filter(|path| !path.starts_with('-'));
-    let path = path.context(USAGE)?;
-    let mut dump = Dump::open(&path).with_context(|| format!("cannot read the dump {path}"))?;
+    let is_reader_gone = |error: &anyhow::Error| {
+        let error = error.downcast_ref::<io::Error>();
+        error.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+    };
+    match run() {
+        Err(error) if is_reader_gone(&error) => Ok(()),
+        result => result,
+    }
+}
+
+fn run() -> Result<()> {
     let mut shows_kernel = false;
+    let mut arguments = Vec::new();
+    for argument in std::env::args().skip(1) {
+        match argument.as_str() {
+            "--kernel" => shows_kernel = true,
+            "--help" | "-h" => return Ok(writeln!(io::stdout(), "{USAGE}")?),
+            _ => arguments.push(argument),
+        }
+    }
+    let (path, arguments) = arguments.split_first().context(USAGE)?;
+    let mut dump = Dump::open(path).with_context(|| format!("cannot read the dump {path}"))?;
     let mut addresses = Vec::new();
-    for argument in arguments {
-        if argument == "--kernel" {
-            shows_kernel = true;
-        } else if let Some((name, value)) = argument.split_once('=') {
-            let register = dump.registers.get_mut(name);
-            let register = register.with_context(|| format!("no register {name}\n{USAGE}"))?;
-            *register = Some(number(value)?);
-        } else {
-            addresses.push(Gva(number(&argument)?));
+    for argument in arguments.iter().map(|argument| argument.to_lowercase()) {
+        match argument.split_once('=') {
+            None => addresses.push(Gva(number(&argument)?)),
+            Some(("efer", value)) if dump.efer.is_some() => {
+                dump.efer = Some(Efer::Value(number(value)?));
+            }
+            Some((name, value)) => {
+                let register = dump.registers.get_mut(name);
+                let register = register.with_context(|| format!("no register {name}\n{USAGE}"))?;
+                *register = Some(number(value)?);
+            }
         }
     }
 
@@ -65,7 +85,14 @@ fn print_mappings(out: &mut impl Write, space: &Space<'_>, shows_kernel: bool) -
             && next.rights == page.rights
     };
     let mut failures = 0;
-    let mut pages = space.mappings(..).peekable();
+    let mut runs = 0;
+    // With 64-bit addresses, the upper half is the kernel's.
+    let last_address = if shows_kernel {
+        u64::MAX
+    } else {
+        u64::MAX >> 1
+    };
+    let mut pages = space.mappings(..=Gva(last_address)).peekable();
     writeln!(
         out,
         "first            last             physical         page  kernel user"
@@ -89,6 +116,7 @@ fn print_mappings(out: &mut impl Write, space: &Space<'_>, shows_kernel: bool) -
             .rights
             .intersects(Rights::USER_READ | Rights::USER_EXECUTE);
         if is_users || shows_kernel {
+            runs += 1;
             let start = first.address.0;
             let end = last.address.0 + (last.page_size - 1);
             let kib = first.page_size >> 10;
@@ -99,6 +127,10 @@ fn print_mappings(out: &mut impl Write, space: &Space<'_>, shows_kernel: bool) -
             )?;
         }
     }
+    ensure!(
+        runs + failures > 0,
+        "no such page is mapped: check the registers, or pass --kernel"
+    );
     Ok(failures)
 }
 
@@ -115,16 +147,22 @@ fn print_bytes(out: &mut impl Write, space: &Space<'_>, addresses: &[Gva]) -> Re
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = read {
-            failures += 1;
-            writeln!(out, ": error: {:#}", anyhow::Error::new(error))?;
-        } else {
-            writeln!(
+        let shown = bytes.map(|byte| format!("{byte:02x}"));
+        let Err(error) = read else {
+            writeln!(out, ": {}", shown.join(" "))?;
+            continue;
+        };
+        failures += 1;
+        let readable = usize::try_from(error.address().wrapping_sub(address.0))?;
+        write!(out, ": error: {:#}", anyhow::Error::new(error))?;
+        if readable > 0 {
+            write!(
                 out,
-                ": {}",
-                bytes.map(|byte| format!("{byte:02x}")).join(" ")
+                "; the bytes before are {}",
+                shown[..readable].join(" ")
             )?;
         }
+        writeln!(out)?;
     }
     Ok(failures)
 }
@@ -154,6 +192,7 @@ const ARM_REGISTERS: [&str; 4] = ["sctlr", "tcr", "ttbr0", "ttbr1"];
 impl Dump {
     fn open(path: &str) -> Result<Self> {
         let file = File::open(path)?;
+        ensure!(file.metadata()?.is_file(), "it is no regular file");
         match FileKind::parse(&ReadCache::new(&file)) {
             Ok(FileKind::Elf32) => Self::parse::<elf::FileHeader32<Endianness>>(file),
             Ok(FileKind::Elf64) => Self::parse::<elf::FileHeader64<Endianness>>(file),
@@ -177,9 +216,15 @@ impl Dump {
         };
         let mut segments = Vec::new();
         let mut first_processor = None;
+        let file_len = file.metadata()?.len();
         for segment in header.program_headers(endian, data)? {
+            let (file_offset, len) = segment.file_range(endian);
+            let end = file_offset.saturating_add(len);
+            ensure!(
+                end <= file_len,
+                "it is truncated: it has {file_len} bytes, but a segment ends at {end}"
+            );
             if segment.p_type(endian) == elf::PT_LOAD {
-                let (file_offset, len) = segment.file_range(endian);
                 let gpa = segment.p_paddr(endian).into();
                 segments.push(Segment {
                     gpa,

@@ -173,6 +173,25 @@ fn ranges_are_read_and_written_across_pages() {
 }
 
 #[test]
+fn access_to_a_large_page_ends_at_its_hole() {
+    // The memory ends in the middle of this page of 2 MiB.
+    let memory = long_mode_memory(&[(0x3008, 0x87)]);
+    let space = AddressSpace::x86(&memory, &LONG);
+    let hole = AddressError::Page {
+        address: 0x30_0000,
+        gpa: Gpa(0x10_0000),
+        source: Unbacked,
+    };
+    let start = Gva(0x2f_dff8);
+    assert_eq!(space.write(start, &[7; 0x4000]), Err(hole));
+    let slice = image(&memory);
+    let mut bytes = [0; 0x4000];
+    let read = AddressSpace::x86(&slice[..], &LONG).read(start, &mut bytes);
+    assert_eq!(read, Err(hole));
+    assert_eq!(bytes.iter().position(|&byte| byte != 7), Some(0x2008));
+}
+
+#[test]
 fn a_page_may_span_regions() {
     let ranges = [(GuestAddress(0), 0x1000), (GuestAddress(0x1000), 0x1000)];
     let memory = GuestMemoryMmap::<()>::from_ranges(&ranges).unwrap();
@@ -366,6 +385,10 @@ fn arm_translates_with_debians_registers() {
     let user = "0x400000 0x424f2000 4K r-- r-x";
     let block = "0xffffff8000000000 0xd000000000000 536870912K rwx ---";
     assert_eq!(lines(space.mappings(..)), [user, block]);
+    let tagged = Gva(0xb400_0000_0040_0000)..Gva(0xb400_0000_0041_0000);
+    assert_eq!(lines(space.mappings(tagged)), [user]);
+    assert_eq!(lines(space.mappings(Gva(0x12ff_ffff_ffff_f000)..)), [block]);
+    assert_eq!(lines(space.mappings(..Gva(1 << 63))), [user]);
 
     let without_user = arm::Registers {
         tcr: TCR | 1 << 7,

@@ -218,12 +218,8 @@ where
     for page in space.mappings(..).distinct().take(4).flatten() {
         assert_eq!(space.translate(page.address), Ok(page));
     }
-    let is_untagged = matches!(at.into() >> 55, 0 | 0x1ff);
     match space.mappings(at..=at).next() {
-        None => assert!(
-            translated.is_err() || !is_untagged,
-            "a mapped page is listed"
-        ),
+        None => assert!(translated.is_err(), "a mapped page is listed"),
         Some(Ok(page)) => assert_eq!(translated.as_ref().map(|found| found.leaf), Ok(page.leaf)),
         // A listing needs the whole table, and a translation only one entry.
         Some(Err(_)) => {}

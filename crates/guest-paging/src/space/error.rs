@@ -16,7 +16,7 @@ pub enum AddressError<E = Unbacked> {
         address: u64,
     },
     /// An entry is not present.
-    #[error("{address:#x} is not mapped: its level {level} entry is {entry:#x}")]
+    #[error("{address:#x} is not mapped: its entry at level {level} from the leaf is {entry:#x}")]
     NotMapped {
         /// The address that failed.
         address: u64,

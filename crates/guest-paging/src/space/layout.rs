@@ -95,6 +95,14 @@ impl Layout {
         }
     }
 
+    /// Removes the tag of a valid address. Other addresses stay as they are.
+    pub(super) fn without_tag(&self, address: u64) -> u64 {
+        match self.half(address) {
+            Some(half) if half.is_tagged => arm::without_tag(address),
+            _ => address,
+        }
+    }
+
     /// Returns the half that contains `address`, if there is one.
     #[inline]
     pub(super) fn half(&self, address: u64) -> Option<&Half> {

@@ -82,16 +82,22 @@ type Step<M, A> = Result<Option<Mapping<A>>, AddressError<<M as PhysicalMemory>:
 
 impl<'s, M: PhysicalMemory, A: Copy + From<u64> + Into<u64>> Mappings<'s, M, A> {
     pub(super) fn new(space: &'s AddressSpace<M, A>, range: &impl RangeBounds<A>) -> Self {
-        let first = match range.start_bound().map(|&address| address.into()) {
+        let mut first = match range.start_bound().map(|&address| address.into()) {
             Bound::Included(first) => Some(first),
             Bound::Excluded(before) => before.checked_add(1),
             Bound::Unbounded => Some(0),
         };
-        let last = match range.end_bound().map(|&address| address.into()) {
+        let mut last = match range.end_bound().map(|&address| address.into()) {
             Bound::Included(last) => Some(last),
             Bound::Excluded(after) => after.checked_sub(1),
             Bound::Unbounded => Some(u64::MAX),
         };
+        // The end of a range without a tag may be any number, such as 2^63.
+        let untagged = |address| space.layout.without_tag(address);
+        if first.map(untagged) != first {
+            first = first.map(untagged);
+            last = last.map(untagged);
+        }
         let overlapping = |half: Option<Half>| {
             half.filter(|half| {
                 let overlap = first.zip(last);

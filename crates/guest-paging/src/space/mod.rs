@@ -118,16 +118,13 @@ impl<M: PhysicalMemory, A: Copy + From<u64> + Into<u64>> AddressSpace<M, A> {
     ///
     /// # Errors
     ///
-    /// Fails at the first page that cannot be translated or read. The bytes before
+    /// Fails at the first 4 KiB that cannot be translated or read. The bytes before
     /// [`AddressError::address`] have then been read.
     pub fn read(&self, address: A, bytes: &mut [u8]) -> Result<(), AddressError<M::Error>> {
         let mut done = 0;
         while done < bytes.len() {
             let part = self.part(address, done..bytes.len())?;
-            let read = self
-                .memory
-                .read_physical(part.gpa, &mut bytes[part.bytes.clone()]);
-            read.map_err(|source| part.error(source))?;
+            part.transfer(|at, range| self.memory.read_physical(at, &mut bytes[range]))?;
             done = part.bytes.end;
         }
         Ok(())
@@ -152,16 +149,13 @@ impl<M: PhysicalMemory, A: Copy + From<u64> + Into<u64>> AddressSpace<M, A> {
             parts.push(part);
         }
         for part in parts {
-            let written = self
-                .memory
-                .write_physical(part.gpa, &bytes[part.bytes.clone()]);
-            written.map_err(|source| part.error(source))?;
+            part.transfer(|at, range| self.memory.write_physical(at, &bytes[range]))?;
         }
         Ok(())
     }
 
-    /// Lists the pages that overlap `range`, in ascending order. Pass `..` for all of them. The
-    /// bounds and the listed addresses have no tags.
+    /// Lists the pages that overlap `range`, in ascending order. Pass `..` for all of them. A range
+    /// may start at a tagged pointer. The listed addresses have no tags.
     ///
     /// A table that cannot be read yields an error, and the listing continues after it.
     ///
@@ -254,12 +248,46 @@ struct Part {
 }
 
 impl Part {
-    fn error<E>(&self, source: E) -> AddressError<E> {
-        AddressError::Page {
-            address: self.address,
-            gpa: self.gpa,
-            source,
+    /// Calls `access` with a physical address and the bytes of the buffer that lie there.
+    #[inline(always)]
+    fn transfer<E>(
+        &self,
+        mut access: impl FnMut(Gpa, Range<usize>) -> Result<(), E>,
+    ) -> Result<(), AddressError<E>> {
+        match access(self.gpa, self.bytes.clone()) {
+            Ok(()) => Ok(()),
+            Err(source) => self.find_failed_frame(source, &mut access),
         }
+    }
+
+    /// A dump or a memory map can have a hole inside a large page, so this repeats the access for
+    /// one frame at a time.
+    #[cold]
+    fn find_failed_frame<E>(
+        &self,
+        source: E,
+        access: &mut dyn FnMut(Gpa, Range<usize>) -> Result<(), E>,
+    ) -> Result<(), AddressError<E>> {
+        const FRAME: usize = 4096;
+        let error_at = |offset: usize, source| AddressError::Page {
+            address: self.address.wrapping_add(offset as u64),
+            gpa: Gpa(self.gpa.0 + offset as u64),
+            source,
+        };
+        let len = self.bytes.len();
+        let mut start = 0;
+        let mut end = FRAME - usize::try_from(self.gpa.0 % FRAME as u64).unwrap_or(0);
+        if len <= end {
+            return Err(error_at(0, source));
+        }
+        while start < len {
+            let bytes = self.bytes.start + start..self.bytes.start + end.min(len);
+            let accessed = access(Gpa(self.gpa.0 + start as u64), bytes);
+            accessed.map_err(|source| error_at(start, source))?;
+            start = end;
+            end += FRAME;
+        }
+        Ok(())
     }
 }
 
