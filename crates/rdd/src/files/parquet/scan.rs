@@ -139,13 +139,16 @@ impl Scan {
             // All fields come from directories. One column is read to verify the number of rows.
             decoded.push(0);
         }
-        // Assume row groups of equal size, and assign each to the split that contains its midpoint.
-        let share = split.file.version.length.unwrap_or(0) / input.row_groups().len().max(1) as u64;
+        // Assume rows of equal size, and assign each group to the split that contains its midpoint.
+        let length = u128::from(split.file.version.length.unwrap_or(0));
+        let all_rows: u128 = input.row_groups().map(u128::from).sum();
+        let offset_of = |row: u64| (length * u128::from(row) / (all_rows + 2)).try_into();
         let mut first_row = 1u64;
         let all = Vec::from_iter(0..BATCH_ROWS);
         let mut some = Vec::new();
         for (group, row_count) in input.row_groups().enumerate() {
-            if !split.range.contains(&(share * group as u64 + share / 2))
+            let midpoint = offset_of(first_row.saturating_add(row_count / 2));
+            if !midpoint.is_ok_and(|offset| split.range.contains(&offset))
                 || !filter.may_match(&input, group)
             {
                 first_row = first_row.saturating_add(row_count);
