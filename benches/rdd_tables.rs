@@ -1,6 +1,6 @@
 //! Group, join and sort on CSV files with string keys, for `peers/spark/tables.py`.
 //!
-//! The jobs are written and built as a user would: structs with `String` fields, the default
+//! The jobs are written and built as a user would: structs with `Text` fields, the default
 //! allocator, the plain release profile.
 #![expect(clippy::print_stdout, reason = "its output is what it is for")]
 

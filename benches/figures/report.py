@@ -178,16 +178,18 @@ TABLES = {
         ours="rdd",
     ),
     "csv": Table("csv", ("rdd", "CSV"), 3, "s", ["polars", "duckdb"], ours="rdd"),
-    "csv-padded": Table("csv", ("rdd", "CSV"), 3, "s", ["polars", "duckdb"], ours="rdd-padded"),
     "csv-memory": Table("csv", ("rdd", "CSV"), 3, "MB", ["polars MB", "duckdb MB"], ours="rdd MB"),
     "tpch": Table("tpch", ("rdd", "TPC-H"), 22, "s", ["polars", "duckdb"], ours="rdd"),
     "tpch-plain": Table(
         "tpch-plain", ("rdd", "plain TPC-H"), 4, "s", ["polars", "duckdb"], ours="rdd"
     ),
-    "jobs": Table("jobs", ("rdd", "tables"), 10, "s", ["polars", "duckdb"], ours="derived"),
-    "jobs-serde": Table("jobs", ("rdd", "tables"), 10, "s", ["polars", "duckdb"], ours="serde"),
+    "jobs": Table("jobs", ("rdd", "tables"), 10, "s", ["polars", "duckdb"], ours="own"),
+    "jobs-standard": Table(
+        "jobs", ("rdd", "tables"), 10, "s", ["polars", "duckdb"], ours="standard"
+    ),
+    "more-jobs": Table("more-jobs", ("rdd", "tables"), 6, "s", ["polars", "duckdb"], ours="own"),
     "jobs-memory": Table(
-        "jobs", ("rdd", "tables"), 10, "MB", ["polars MB", "duckdb MB"], ours="derived MB"
+        "jobs", ("rdd", "tables"), 10, "MB", ["polars MB", "duckdb MB"], ours="own MB"
     ),
     "streams": Table("streams", ("chandy-lamport", "keyed counts"), 2, "ns", ["Flink", "timely"]),
     "nexmark": Table("nexmark", ("chandy-lamport", "Nexmark"), 10, "ns", ["Flink"]),

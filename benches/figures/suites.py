@@ -194,7 +194,15 @@ SUITES = {
         columns(
             r"([a-z-]+) # # # # # # # #$",
             *("duckdb", "duckdb MB", "polars", "polars MB"),
-            *("derived", "derived MB", "serde", "serde MB"),
+            *("own", "own MB", "standard", "standard MB"),
+        ),
+    ),
+    "more-jobs": Suite(
+        ["cargo build --release -p benches --no-default-features -F rdd-jobs --bin rdd-jobs"],
+        f"{PYTHON} -B benches/peers/table_jobs/run.py --more target/release/rdd-jobs",
+        columns(
+            r"([a-z-]+) # # # # # #$",
+            *("duckdb", "duckdb MB", "polars", "polars MB", "own", "own MB"),
         ),
     ),
     "spark": Suite(

@@ -130,7 +130,10 @@ def run_polars(job: str, output: str) -> None:
         "long-keys": trips.group_by("station").agg(pl.sum("id")),
         "large-sum": pl.scan_parquet("large.parquet").group_by("city").agg(total),
         "csv": pl.scan_csv("trips.csv", schema=trip),
-        "json": pl.scan_ndjson("trips.jsonl", schema=trip),
+        # Polars reads no decimals from the numbers of JSON.
+        "json": pl.scan_ndjson("trips.jsonl", schema=trip | {"fare": pl.Float64}).with_columns(
+            pl.col("fare").round(2).cast(trip["fare"])
+        ),
         "sort": trips.sort("km", "id"),
         "spilled-sort": trips.sort("km", "id"),
     }
