@@ -16,8 +16,8 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-const USAGE: &str = "usage: raft_growth (ascending MIB | random MIB | memory ROWS | clients N) \
-    DIRECTORY";
+const USAGE: &str = "usage: raft_growth (disk MIB | memory ROWS) (ascending | random) DIRECTORY
+       raft_growth clients N DIRECTORY";
 const IN_FLIGHT: usize = 256;
 const ROW_BYTES: usize = 4 << 10;
 const JOBS: u64 = 1_000;
@@ -159,28 +159,37 @@ fn report() -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let [_, kind, size, parent] = &Vec::from_iter(env::args())[..] else {
+    let arguments = Vec::from_iter(env::args().skip(1));
+    let [kind, size, order @ .., parent] = &arguments[..] else {
         bail!(USAGE);
     };
     let size: u64 = size.parse().context(USAGE)?;
     let directory = tempfile::tempdir_in(parent)?;
     let directory = directory.path();
-    if kind == "memory" {
-        let server = Server::start(directory, |_| Ok(Votes::default())).await?;
-        server
-            .load(size, |it| format!("{:064x}", scatter(it)))
-            .await?;
-        return report();
-    }
     let map = directory.join("map");
-    let server = Server::start(directory, move |_| DiskMap::<Table>::open(&map)).await?;
-    let rows = (size << 20) / ROW_BYTES as u64;
-    let put = |key| Command::Put(key, vec![7; ROW_BYTES].into());
+    let open_map = move |_| DiskMap::<Table>::open(&map);
+    let key = match order {
+        [order] if order == "random" => scatter,
+        [order] if order == "ascending" => |number| number,
+        [] if kind == "clients" => {
+            let server = Server::start(directory, open_map).await?;
+            serve_clients(&server, size, &directory.join("backup")).await?;
+            return report();
+        }
+        _ => bail!(USAGE),
+    };
     match kind.as_str() {
-        "ascending" => server.load(rows, put).await?,
-        "random" => server.load(rows, |it| put(scatter(it))).await?,
-        "clients" => serve_clients(&server, size, &directory.join("backup")).await?,
+        "memory" => {
+            let server = Server::start(directory, |_| Ok(Votes::default())).await?;
+            server.load(size, |it| format!("{:064x}", key(it))).await?;
+            report()
+        }
+        "disk" => {
+            let server = Server::start(directory, open_map).await?;
+            let put = |it| Command::Put(key(it), vec![7; ROW_BYTES].into());
+            server.load((size << 20) / ROW_BYTES as u64, put).await?;
+            report()
+        }
         _ => bail!(USAGE),
     }
-    report()
 }

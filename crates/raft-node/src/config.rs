@@ -33,7 +33,7 @@ pub struct Config {
     /// The interval at which the replicas of a modified group compare their state digests. Default:
     /// 10 s. It grows if digests would take more than a twentieth of the time.
     pub digest_interval: Duration,
-    /// A group takes a snapshot once its log is larger than both this size and its last snapshot.
+    /// A group takes a snapshot once its log is larger than both this size and its state in memory.
     /// Default: 16 MiB.
     pub snapshot_bytes: u64,
     /// The limit for the memory that the logs of all groups take together. Above it, the longest

@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{self, Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use durable_files::DirLock;
+use parking_lot::Mutex;
 use raft_log::wal::Files;
 pub use raft_log::wal::{Storage, StorageError};
 use rustix::fs::{StatVfs, fstatvfs, statvfs};
@@ -44,6 +46,10 @@ pub trait Disk: Send + Sync + 'static {
     }
 }
 
+/// So much free space is not used up within that time, so each commit need not measure it again.
+const PLENTY_BYTES: u64 = 1 << 30;
+const PLENTY_LASTS: Duration = Duration::from_millis(10);
+
 /// A directory with the subdirectories `log` and `snapshots`, locked against other nodes.
 #[derive(Debug)]
 pub struct DataDir {
@@ -51,6 +57,8 @@ pub struct DataDir {
     /// The open subdirectory `log`, which is used to query free space.
     log: File,
     is_copy: bool,
+    /// The latest measurement of the free space and its time, if it has found plenty.
+    plenty: Mutex<Option<(u64, Instant)>>,
     _lock: DirLock,
 }
 
@@ -83,6 +91,7 @@ impl DataDir {
                     _lock: locked?,
                     is_copy: original::is_copy(&log)?,
                     log: File::open(log)?,
+                    plenty: Mutex::default(),
                     path,
                 }),
             }
@@ -112,7 +121,13 @@ impl Disk for DataDir {
     }
 
     fn free_bytes(&self) -> u64 {
-        available_bytes(fstatvfs(&self.log).ok())
+        let mut plenty = self.plenty.lock();
+        if let Some((bytes, _)) = plenty.filter(|(_, at)| at.elapsed() < PLENTY_LASTS) {
+            return bytes;
+        }
+        let bytes = available_bytes(fstatvfs(&self.log).ok());
+        *plenty = (bytes >= PLENTY_BYTES).then(|| (bytes, Instant::now()));
+        bytes
     }
 
     fn is_copy(&self) -> bool {

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::{GroupId, NodeId};
 
 /// Why a request has failed. A failed command has not been applied, unless the error is
-/// [`Unknown`](Self::Unknown), [`Failed`](Self::Failed) or [`AlreadyApplied`](Self::AlreadyApplied).
+/// [`Unknown`](Self::Unknown), [`Failed`](Self::Failed) or
+/// [`AlreadyApplied`](Self::AlreadyApplied).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

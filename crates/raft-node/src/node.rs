@@ -1,5 +1,6 @@
 //! The tokio adapter: runs a [`Host`] on threads of its own.
 
+mod background;
 mod batching;
 mod clock;
 mod command_queue;
@@ -28,6 +29,7 @@ use crate::host::request::{Operation, Proposal};
 use crate::host::{Host, Start};
 use crate::replica::{SnapshotStore, validate_command};
 use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup};
+pub(crate) use background::in_background;
 pub(crate) use event_loop::Responder;
 use event_loop::{EventLoop, Handle, Input};
 pub use group::Group;

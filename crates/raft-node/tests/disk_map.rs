@@ -132,7 +132,17 @@ async fn map_is_reopened_moved_and_restored_and_keeps_nothing_of_departed_client
             .await
             .unwrap();
     }
+    let applied = group.status().await.unwrap().applied;
+    group.snapshot().await.unwrap();
+    assert!(group.status().await.unwrap().snapshot >= applied);
     node.shutdown().await.unwrap();
+    // The only file is the log's marker.
+    assert_eq!(
+        fs::read_dir(root.path().join("1/snapshots"))
+            .unwrap()
+            .count(),
+        1
+    );
 
     let (first, _) = start(root.path(), 1).await;
     let (second, address) = start(root.path(), 2).await;

@@ -32,6 +32,8 @@ fn named_command_is_applied_once_across_nodes_restarts_and_a_restore() {
         }
         (1..=3).for_each(|id| sim.start(id));
         assert_eq!(swap_once(&mut sim, 3, "order", 7), Ok((6, 1)));
+        let other = swap_once(&mut sim, 3, "order", 8);
+        assert!(matches!(other, Err(Error::Failed(_))), "{other:?}");
         let mut restored = restore(&sim.backup(1).unwrap()).unwrap();
         assert_eq!(swap_once(&mut restored, 2, "order", 7), Ok((6, 1)));
         assert_eq!(restored.read(2, 1), Ok((99, 102)));

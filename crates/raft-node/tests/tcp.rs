@@ -450,6 +450,15 @@ async fn waiting_query_runs_again_only_after_a_change() {
     let timeout = Duration::from_millis(300);
     assert_eq!(group.wait_for(&nothing, timeout, never).await, Ok(None));
     assert!(queries < 10, "{queries}");
+
+    // Without a quorum, the requests themselves would be retried for a minute.
+    nodes[0].shutdown().await.unwrap();
+    let (remote, local) = tokio::join!(
+        client.wait_for(1, &nothing, timeout, |_| true),
+        group.wait_for(&nothing, timeout, |_| true)
+    );
+    assert_error(remote, "before the wait has ended");
+    assert_error(local, "before the wait has ended");
 }
 
 /// Runs in a process of its own, because it lowers the limit of open files.
@@ -469,7 +478,8 @@ fn node_survives_engines_and_an_application_that_take_all_descriptors() {
         config.segment_bytes = 4 << 10;
         let files = Arc::new(Mutex::new(Vec::new()));
         let open = {
-            let (files, directory) = (files.clone(), root.path().to_owned());
+            let files = files.clone();
+            let directory = root.path().to_owned();
             move |group: u64| {
                 let file = fs::File::open(&directory)?;
                 files.lock().unwrap().push(file);

@@ -2,6 +2,8 @@
 
 mod commands;
 mod faults;
+mod members;
+mod names;
 mod recovery;
 mod tls;
 

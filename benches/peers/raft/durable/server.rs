@@ -76,7 +76,9 @@ async fn serve(replica: impl Replica, maps: &[Map]) -> Result<()> {
             ["leads"] => println!("{}", u8::from(replica.leads().await)),
             ["start", count] => {
                 let count = count.parse()?;
-                for first in 0..count {
+                IS_STOPPED.store(false, Relaxed);
+                let written = WRITES.load(Relaxed);
+                for first in written..written + count {
                     clients.spawn(client(replica.clone(), first, count));
                 }
                 println!();

@@ -3,9 +3,11 @@
 use std::fmt;
 
 use raft_log::Index;
+use schema_codec::Comparable;
 use schema_codec::MessageCodec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
 
 use crate::backup::PinnedSnapshot;
 use crate::identity::ClusterId;
@@ -51,6 +53,8 @@ pub(crate) enum Operation {
     Backup,
     /// Returns a part of the backup that the client's connection keeps.
     BackupPart(u64),
+    /// Like `Snapshot`, but an engine's checkpoint is enough.
+    Compact,
     // The following operations never leave the node.
     /// Waits until the replica has loaded its state, or has failed to.
     AwaitLoad,
@@ -97,12 +101,16 @@ impl Operation {
 }
 
 impl Operation {
-    /// Gives a command the ID that its caller has chosen.
-    pub(crate) fn named(mut self, name: &[u8]) -> Self {
+    /// Gives a proposal of `command` the ID that its caller has chosen.
+    pub(crate) fn named(mut self, name: &[u8], command: &impl Serialize) -> Result<Self, Error> {
+        // The proposal's own bytes depend on the process, for example on its hash tables.
+        let bytes = schema_codec::to_comparable_bytes_unchecked(command);
+        let (Comparable::Canonical(bytes) | Comparable::Sorted(bytes)) =
+            bytes.map_err(|error| Error::Refused(error.to_string()))?;
         if let Self::Propose(proposal) = &mut self {
-            proposal.id = Some(CommandId::named(name));
+            proposal.id = Some(CommandId::named(name, XxHash3_64::oneshot(&bytes)));
         }
-        self
+        Ok(self)
     }
 
     /// Returns the command that only releases replies.
@@ -188,7 +196,7 @@ impl Request {
     ///
     /// As [`propose`](Self::propose).
     pub fn propose_once<M: StateMachine>(id: &[u8], command: &M::Command) -> Result<Self, Error> {
-        Ok(Self(Self::propose::<M>(command)?.0.named(id)))
+        Self::propose::<M>(command)?.0.named(id, command).map(Self)
     }
 
     /// A query that relies on the leader's lease.

@@ -58,7 +58,8 @@ impl<M: StateMachine> Group<M> {
 
     /// Applies a command unless the group has applied one with this `id`, from any process. So you
     /// can repeat the call after any error, or after a crash of your own. A repetition gets the
-    /// first reply while that is kept, and [`Error::AlreadyApplied`] later.
+    /// first reply while that is kept, and [`Error::AlreadyApplied`] later. Another command
+    /// with a used ID is not applied, and gets [`Error::Failed`].
     ///
     /// A group remembers its latest million IDs. It refuses new ones rather than forget one within
     /// ten minutes.
@@ -67,7 +68,7 @@ impl<M: StateMachine> Group<M> {
         id: impl AsRef<[u8]>,
         command: &M::Command,
     ) -> Result<M::Reply, Error> {
-        let operation = Operation::propose::<M>(command)?.named(id.as_ref());
+        let operation = Operation::propose::<M>(command)?.named(id.as_ref(), command)?;
         self.submit(Request(operation)).await?.value()
     }
 
@@ -89,7 +90,9 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Repeats a [`query`](Self::query) after each applied batch or tick, until `is_wanted` accepts
-    /// the answer. Returns `None` after `timeout`. A state that lasts only briefly may be missed.
+    /// the answer. A state that lasts only briefly may be missed.
+    ///
+    /// Returns `None` after `timeout`. If the group does not answer, this fails a second later.
     pub async fn wait_for(
         &self,
         query: &M::Query,
@@ -187,9 +190,9 @@ impl<M: StateMachine> Group<M> {
         self.submit(Request::trust_local_state()).await.map(drop)
     }
 
-    /// Compacts this replica's log now.
+    /// Compacts this replica's log now. An engine that commits each batch is only synced.
     pub async fn snapshot(&self) -> Result<(), Error> {
-        self.submit(Request::snapshot()).await.map(drop)
+        self.submit_operation(Operation::Compact).await
     }
 
     /// Writes the state to a file for [`restore_group`](crate::Node::restore_group), with all

@@ -6,11 +6,11 @@
 //! jobs of that kind then go to the workers for a while.
 
 use std::future::poll_fn;
-use std::io;
 use std::sync::{Arc, Weak};
 use std::task::{Poll, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+use std::{io, mem};
 
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Runtime;
@@ -26,7 +26,8 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest jobs that are worth keeping packets waiting. Commands wait for the log anyway.
 const LOG_TIME_MAX: Duration = Duration::from_millis(10);
 const BATCH_TIME_MAX: Duration = Duration::from_millis(1);
-/// After a longer job, its kind goes to the workers for this many times as long, up to a limit.
+/// After two longer jobs in a row, their kind goes to the workers for this many times as long, up
+/// to a limit. A single one may only have been preempted.
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A read should not wait for a sync, so the log goes to its worker for this long after one.
@@ -36,6 +37,30 @@ struct Finished {
     done: Result<Done, NodeError>,
     kind: JobKind,
     time: Duration,
+}
+
+/// Decides whether the driving thread runs the jobs of one kind.
+struct Pace {
+    time_max: Duration,
+    last_time: Duration,
+    paused_until: Instant,
+}
+
+impl Pace {
+    fn new(time_max: Duration) -> Self {
+        Self {
+            time_max,
+            last_time: Duration::ZERO,
+            paused_until: Instant::now(),
+        }
+    }
+
+    fn record(&mut self, now: Instant, time: Duration) {
+        let shorter = mem::replace(&mut self.last_time, time).min(time);
+        if shorter > self.time_max {
+            self.paused_until = now + PAUSE_MAX.min(shorter * PAUSE_FACTOR);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -130,9 +155,8 @@ impl Shared {
 pub(super) struct Runners {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    /// The times until which each kind of job goes to the workers.
-    log_paused_until: Instant,
-    batches_paused_until: Instant,
+    log: Pace,
+    batches: Pace,
     /// Whether a job was taken, and its result has not been collected yet.
     has_job: bool,
 }
@@ -152,8 +176,8 @@ impl Runners {
                 handle: handle.clone(),
             }),
             threads: Vec::new(),
-            log_paused_until: Instant::now(),
-            batches_paused_until: Instant::now(),
+            log: Pace::new(LOG_TIME_MAX),
+            batches: Pace::new(BATCH_TIME_MAX),
             has_job: false,
         };
         for drives_first in [true, false] {
@@ -180,9 +204,9 @@ impl Runners {
         }
         let is_batch = |job: &Job| job.kind() == JobKind::StateMachine;
         let has_one_batch = jobs.iter().filter(|job| is_batch(job)).count() == 1;
-        let place = if has_one_batch && now >= self.batches_paused_until {
+        let place = if has_one_batch && now >= self.batches.paused_until {
             jobs.iter().position(is_batch)
-        } else if now >= self.log_paused_until {
+        } else if now >= self.log.paused_until {
             jobs.iter().position(|job| job.kind() == JobKind::Log)
         } else {
             None
@@ -196,7 +220,7 @@ impl Runners {
     }
 
     pub(super) fn record_read(&mut self, now: Instant) {
-        self.log_paused_until = self.log_paused_until.max(now + PAUSE_AFTER_READ);
+        self.log.paused_until = self.log.paused_until.max(now + PAUSE_AFTER_READ);
     }
 
     pub(super) fn take_done(&mut self, now: Instant) -> Option<Result<Done, NodeError>> {
@@ -205,12 +229,9 @@ impl Runners {
         }
         let Finished { done, kind, time } = self.shared.state.lock().finished.take()?;
         self.has_job = false;
-        let (time_max, paused_until) = match kind {
-            JobKind::Log => (LOG_TIME_MAX, &mut self.log_paused_until),
-            _ => (BATCH_TIME_MAX, &mut self.batches_paused_until),
-        };
-        if time > time_max {
-            *paused_until = now + PAUSE_MAX.min(time * PAUSE_FACTOR);
+        match kind {
+            JobKind::Log => self.log.record(now, time),
+            _ => self.batches.record(now, time),
         }
         Some(done)
     }

@@ -83,6 +83,7 @@ impl Inbox {
             | Operation::Barrier
             | Operation::Change(_)
             | Operation::CommitIndex
+            | Operation::Compact
             | Operation::LocalStatus
             | Operation::Snapshot
             | Operation::Status

@@ -187,18 +187,26 @@ impl<M: StateMachine> Applied<M> {
     fn apply_command(
         &mut self,
         apply: &mut ApplyFn<'_, M>,
-        id: CommandId,
+        mut id: CommandId,
         bytes: &[u8],
         has_freed_space: &mut bool,
     ) -> Result<Result<&EncodedResult, Error>, Failure> {
         let state = &mut self.state;
         if id.is_named() && !id.is_release() {
-            if self.named.contains(id.session) {
+            let command_hash = std::mem::replace(&mut id.first_pending, 1);
+            if let Some(first_hash) = self.named.command_hash(id.name()) {
+                if first_hash != command_hash {
+                    let cause = "another command was applied with this ID: choose a new one";
+                    return Ok(Err(Error::Failed(cause.to_owned())));
+                }
                 let cause = "a command with this ID was applied earlier, and its reply is gone";
                 let reply = self.sessions.reply(id);
                 return Ok(reply.ok_or_else(|| Error::AlreadyApplied(cause.to_owned())));
             }
-            if !self.named.insert(id.session, state.elapsed_micros) {
+            if !self
+                .named
+                .insert(id.name(), command_hash, state.elapsed_micros)
+            {
                 return Ok(Err(Error::Failed(named::FULL.to_owned())));
             }
         }

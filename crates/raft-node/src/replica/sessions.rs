@@ -14,8 +14,9 @@ use std::mem;
 
 use raft_log::Index;
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash3_64;
+use sha2::{Digest, Sha256};
 
+use super::named::Name;
 use crate::codec::{self, EncodedResult};
 
 /// The limits at which sessions are evicted. They affect the replicated state, so they must not
@@ -39,12 +40,16 @@ impl CommandId {
     /// In place of `committed_before`, this marks a command that its caller has named.
     const NAMED: Index = Index::MAX;
 
-    /// The ID of a command that its caller has named. It has a session of its own.
-    pub(crate) fn named(name: &[u8]) -> Self {
+    /// The ID of a command that its caller has named. End users may choose names, so the session
+    /// and the sequence number together hold 128 bits of a cryptographic hash. The hash of the
+    /// command takes the place of `first_pending`.
+    pub(crate) fn named(name: &[u8], command_hash: u64) -> Self {
+        let hash = Sha256::digest(name);
+        let (words, _) = hash.as_chunks();
         Self {
-            session: XxHash3_64::oneshot(name),
-            sequence: 1,
-            first_pending: 1,
+            session: u64::from_le_bytes(words[0]),
+            sequence: u64::from_le_bytes(words[1]).max(1),
+            first_pending: command_hash,
             committed_before: Self::NAMED,
         }
     }
@@ -57,6 +62,10 @@ impl CommandId {
             first_pending,
             committed_before: 0,
         }
+    }
+
+    pub(super) fn name(self) -> Name {
+        (u128::from(self.session) << 64 | u128::from(self.sequence)).to_le_bytes()
     }
 
     pub(crate) fn is_named(self) -> bool {
@@ -146,13 +155,15 @@ impl Sessions {
             Some((last, _)) if *last < id.sequence => Err(replies.len()),
             _ => replies.binary_search_by_key(&id.sequence, |(sequence, _)| *sequence),
         };
+        let is_forgotten =
+            id.sequence < session.first_pending || id.committed_before < self.evicted;
+        // The caller has looked a name up. Another name may have the same session.
+        let is_new_name = id.is_named() && !id.is_release();
         let at = match found {
             Ok(at) => at,
             // Do not apply a command whose reply may have been discarded. Its session may have been
             // evicted, and then restarted by a newer command.
-            Err(_) if id.sequence < session.first_pending || id.committed_before < self.evicted => {
-                return Ok(None);
-            }
+            Err(_) if is_forgotten && !is_new_name => return Ok(None),
             Err(at) => {
                 let reply = apply()?;
                 self.reply_bytes += size_of_reply(Some(&reply));
@@ -256,4 +267,23 @@ fn retry_after_eviction_is_not_applied_again() {
     }
     assert_eq!(run(0, 2, 19_999, 20_000), Some(20_000));
     assert_eq!(run(0, 1, 0, 20_001), None);
+}
+
+#[test]
+fn name_is_the_start_of_its_sha_256_and_shares_no_reply() {
+    // FIPS 180-2, appendix B.1.
+    let id = CommandId::named(b"abc", 1);
+    assert_eq!(id.session.swap_bytes(), 0xba78_16bf_8f01_cfea);
+    assert_eq!(id.sequence.swap_bytes(), 0x4141_40de_5dae_2223);
+
+    let mut sessions = Sessions::default();
+    let mut run = |id, byte| {
+        let reply = sessions.apply_once(id, (0, 0), || Ok::<_, ()>(vec![byte].into()));
+        reply.unwrap().map(|it| it[0])
+    };
+    let other = CommandId { sequence: 5, ..id };
+    assert_ne!(other.name(), id.name());
+    assert_eq!(run(id, 1), Some(1));
+    assert_eq!(run(CommandId::release(id.session, u64::MAX), 0), None);
+    assert_eq!(run(other, 2), Some(2));
 }

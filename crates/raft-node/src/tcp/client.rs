@@ -8,19 +8,17 @@ use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, future, io, thread};
+use std::{fmt, io};
 
 use durable_files::NewFile;
-use parking_lot::Mutex;
 use tcp_mesh::Security;
-use tokio::runtime::{Builder, Handle};
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::BlockingClient;
 use crate::host::request::Operation;
 use crate::host::{Request, Response};
-use crate::node::wait_for;
+use crate::node::{in_background, wait_for};
 use crate::{Error, GroupId, NodeId, StateMachine, Status};
 use requests::{Limits, Requests};
 
@@ -29,7 +27,8 @@ use requests::{Limits, Requests};
 ///
 /// All its clones, tasks and groups share one connection to a node. If that node fails or lacks a
 /// group, the client repeats the request at the next one; a command is still applied only once.
-/// It learns no addresses, so list every node that a group may move to.
+/// A node counts as failed after 2 s of silence, or 5 s while the client connects to it.
+/// The client learns no addresses, so list every node that a group may move to.
 ///
 /// The client stays with the first [bootstrapped](crate::Node::bootstrap) cluster that answers it,
 /// and skips the nodes of others. After a restore, create a new client.
@@ -112,7 +111,7 @@ impl<M: StateMachine> Client<M> {
         id: impl AsRef<[u8]>,
         command: &M::Command,
     ) -> Result<M::Reply, Error> {
-        let operation = Operation::propose::<M>(command)?.named(id.as_ref());
+        let operation = Operation::propose::<M>(command)?.named(id.as_ref(), command)?;
         self.submit(group, operation).await?.value()
     }
 
@@ -204,7 +203,7 @@ impl<M: StateMachine> Client<M> {
 
     /// Like [`Group::snapshot`](crate::Group::snapshot), on the first node that answers.
     pub async fn snapshot(&self, group: GroupId) -> Result<(), Error> {
-        self.change(group, Request::snapshot()).await
+        self.change(group, Request(Operation::Compact)).await
     }
 
     /// Like [`Group::backup`](crate::Group::backup), into a file on this host. Returns the index of
@@ -274,39 +273,6 @@ async fn on_disk<T: Send + 'static>(
     let result = spawn_blocking(access).await;
     let result = result.unwrap_or_else(|panic| Err(panic.into()));
     result.map_err(|error| Error::Failed(format!("{}: {error}", path.display())))
-}
-
-/// Runs a request on the clients' thread. A connection on a caller's runtime would stand still
-/// whenever that caller does.
-async fn in_background<T: Send + 'static>(
-    request: impl Future<Output = Result<T, Error>> + Send + 'static,
-) -> Result<T, Error> {
-    struct AbortOnDrop(AbortHandle);
-
-    impl Drop for AbortOnDrop {
-        fn drop(&mut self) {
-            self.0.abort();
-        }
-    }
-
-    let cannot_start = |error| Error::Unavailable(format!("cannot start the client: {error}"));
-    let task = background_runtime().map_err(cannot_start)?.spawn(request);
-    let _guard = AbortOnDrop(task.abort_handle());
-    task.await
-        .map_err(|panic| Error::Unknown(panic.to_string()))?
-}
-
-fn background_runtime() -> io::Result<Handle> {
-    static RUNTIME: Mutex<Option<Handle>> = Mutex::new(None);
-    let mut started = RUNTIME.lock();
-    if let Some(handle) = &*started {
-        return Ok(handle.clone());
-    }
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let thread = thread::Builder::new().name("raft-client".to_owned());
-    thread.spawn(move || runtime.block_on(future::pending::<()>()))?;
-    Ok(started.insert(handle).clone())
 }
 
 impl<M> Clone for Client<M> {

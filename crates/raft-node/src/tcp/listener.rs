@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::sleep;
 
-use super::stream::{Connection, Role, STALL_TIMEOUT, encode, write_frames};
+use super::stream::{Connection, Role, SILENCE_MAX, encode, write_frames};
 use crate::backup::PinnedSnapshot;
 use crate::descriptors::User;
 use crate::host::Response;
@@ -240,7 +240,7 @@ async fn serve_client(
     // Keepalives let a client wait for a slow query, and still detect a frozen node.
     let keep_alive = async {
         loop {
-            sleep(STALL_TIMEOUT / 5).await;
+            sleep(SILENCE_MAX / 4).await;
             drop(answers.frames.send((encode(&Answer::None)?, None)));
         }
     };

@@ -19,6 +19,8 @@ use crate::frame;
 
 /// A connection ends after this time without progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A client leaves a node that is silent for this long. Nodes of 0.1.3 send keepalives each second.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 64 << 10;
 const PROTOCOL: &str = "raft-node 1";
 
@@ -96,7 +98,7 @@ impl Connection {
                 stream: Box::new(reader),
                 buffer: Vec::new(),
                 start: 0,
-                must_progress: false,
+                patience: None,
             },
             writer: Box::new(writer),
         }
@@ -138,8 +140,8 @@ pub(super) struct Reader {
     stream: Box<dyn AsyncRead + Send + Unpin>,
     buffer: Vec<u8>,
     start: usize,
-    /// Whether a read fails if no data arrives in time.
-    pub(super) must_progress: bool,
+    /// The time without data after which a read fails.
+    pub(super) patience: Option<Duration>,
 }
 
 impl Reader {
@@ -158,9 +160,9 @@ impl Reader {
             }
             self.buffer.reserve(BUFFER_BYTES);
             let read = self.stream.read_buf(&mut self.buffer);
-            let count = match self.must_progress {
-                true => timeout(STALL_TIMEOUT, read).await??,
-                false => read.await?,
+            let count = match self.patience {
+                Some(patience) => timeout(patience, read).await??,
+                None => read.await?,
             };
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());

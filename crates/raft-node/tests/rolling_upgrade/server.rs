@@ -15,7 +15,8 @@ use std::{env, fs, io};
 use metrics::{Gauge, Histogram, Key, KeyName, Metadata, SharedString, Unit};
 use raft_node::tls::Tls;
 use raft_node::{
-    Batch, CheckpointRecords, Client, Config, Context, DataDir, Node, SnapshotReader, SnapshotWriter, StateMachine, Tcp,
+    Batch, CheckpointRecords, Client, Config, Context, DataDir, Node, SnapshotReader,
+    SnapshotWriter, StateMachine, Tcp,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -84,8 +85,16 @@ impl Database {
             true => postcard::from_bytes(&fs::read(&file)?).map_err(io::Error::other)?,
             false => Default::default(),
         };
-        let counter = Counter { group, count, has_applied: false };
-        Ok(Self { counter, records, file })
+        let counter = Counter {
+            group,
+            count,
+            has_applied: false,
+        };
+        Ok(Self {
+            counter,
+            records,
+            file,
+        })
     }
 }
 
@@ -123,6 +132,20 @@ impl StateMachine for Database {
 
     fn clear(&mut self) -> io::Result<()> {
         self.counter.clear()
+    }
+
+    fn open_scratch(&self) -> io::Result<Option<Self>> {
+        // A load into this instance is no start from a snapshot.
+        let counter = Counter {
+            has_applied: true,
+            ..Counter::default()
+        };
+        let file = self.file.with_extension("scratch");
+        Ok(Some(Self {
+            counter,
+            records: BTreeMap::new(),
+            file,
+        }))
     }
 }
 
@@ -204,7 +227,10 @@ async fn run<M: StateMachine<Query = (), Answer = u64>>(
     serve(async |words| operate(&node, words).await).await
 }
 
-async fn operate<M: StateMachine<Query = (), Answer = u64>>(node: &Node<M>, words: &[&str]) -> Result<u64> {
+async fn operate<M: StateMachine<Query = (), Answer = u64>>(
+    node: &Node<M>,
+    words: &[&str],
+) -> Result<u64> {
     let group = |id: &str| id.parse().map(|id| node.group(id));
     match *words {
         ["create", id, ref addresses @ ..] => {
@@ -271,7 +297,12 @@ async fn main() -> Result<()> {
             run(id.parse()?, address, directory, open).await
         }
         ["node", id, address, directory] => {
-            let open = |group| Ok(Counter { group, ..Counter::default() });
+            let open = |group| {
+                Ok(Counter {
+                    group,
+                    ..Counter::default()
+                })
+            };
             run(id.parse()?, address, directory, open).await
         }
         ["client", ref addresses @ ..] => {

@@ -52,7 +52,14 @@ impl Group {
 
     /// The time before which this replica starts no election, unless other nodes answer.
     fn first_election_at(&self, shared: &Shared) -> Time {
-        if shared.peers.phase == Phase::Member {
+        // A node that is being added to a group founds nothing.
+        let is_voter = self
+            .driver
+            .raft()
+            .log()
+            .membership()
+            .is_voter(shared.config.id);
+        if shared.peers.phase == Phase::Member || !is_voter {
             return 0;
         }
         let named = self.named_nodes(shared);

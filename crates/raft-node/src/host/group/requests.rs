@@ -301,9 +301,10 @@ impl Group {
         );
         let timeout = match operation {
             Operation::AwaitChange { micros, .. } => shared.request_timeout.min(micros),
-            Operation::Change(_) | Operation::Transfer(_) | Operation::Snapshot => {
-                shared.request_timeout
-            }
+            Operation::Change(_)
+            | Operation::Transfer(_)
+            | Operation::Snapshot
+            | Operation::Compact => shared.request_timeout,
             _ if is_remote => shared.request_timeout.min(2 * shared.election_timeout),
             _ => shared.request_timeout,
         };
@@ -670,7 +671,12 @@ impl Group {
             Operation::CommitIndex if self.has_current_commit_index() => {
                 return Attempt::Done(Ok(Response::of_commit(commit, shared.peers.cluster_id())));
             }
-            Operation::Snapshot => return self.attempt_snapshot(shared, request),
+            Operation::Compact if self.applier.is_database => {
+                return self.attempt_checkpoint(shared, request);
+            }
+            Operation::Snapshot | Operation::Compact => {
+                return self.attempt_snapshot(shared, request);
+            }
             Operation::Propose(Proposal { id: None, .. })
             | Operation::ReadIndex
             | Operation::Barrier => {

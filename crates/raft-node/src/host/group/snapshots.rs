@@ -126,10 +126,13 @@ impl Group {
             && self.charged_log_bytes >= shared.charged_log_bytes / shared.group_count
     }
 
-    /// The size of the state that a compaction writes, as of the last one.
+    /// The size of the state that a compaction writes, as of the last digest or compaction.
     pub(super) fn rewritten_bytes(&self) -> u64 {
-        let file = self.snapshot_file().filter(|_| !self.applier.is_database);
-        file.map_or(0, |file| file.size())
+        let file_bytes = || self.snapshot_file().map_or(0, |file| file.size());
+        match self.applier.is_database {
+            true => 0,
+            false => self.snapshots.state_bytes.unwrap_or_else(file_bytes),
+        }
     }
 
     /// Whether entries without commands take as much memory as a compaction would write.
@@ -481,6 +484,17 @@ impl Group {
                 self.wait_for_snapshot(shared, request)
             }
         }
+    }
+
+    /// Compacts the log of an engine up to what it had applied when the request arrived.
+    pub(super) fn attempt_checkpoint(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {
+        let index = *request.evidence_index.get_or_insert(self.applier.index);
+        if self.snapshot_index() >= index {
+            return Attempt::Done(Ok(Response::new(index, Vec::new().into())));
+        }
+        self.snapshots.has_garbage |= !self.snapshots.is_busy;
+        let cause = self.snapshot_blocked_reason().map(str::to_owned);
+        Attempt::Wait(cause.unwrap_or_else(|| self.describe_wait(shared)))
     }
 
     pub(super) fn wait_for_snapshot(&mut self, shared: &Shared, request: &mut Pending) -> Attempt {

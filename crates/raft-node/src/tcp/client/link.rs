@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::host::Response;
 use crate::host::request::Operation;
 use crate::tcp::listener::Answer;
-use crate::tcp::stream::{Connection, Role, encode, write_frames};
+use crate::tcp::stream::{Connection, Role, SILENCE_MAX, encode, write_frames};
 use crate::{Error, GroupId};
 
 /// The open requests of a connection. `None` once it has ended.
@@ -56,7 +56,7 @@ impl Link {
                     }
                     Err(error) => return requests.fail(&Error::Unavailable(error.to_string())),
                 };
-            reader.must_progress = true;
+            reader.patience = Some(SILENCE_MAX);
             let read = async {
                 while let Ok(answer) = reader.decode().await {
                     requests.complete(answer);

@@ -256,7 +256,7 @@ impl Requests {
             Operation::Status
                 | Operation::LocalStatus
                 | Operation::QueryStale(_)
-                | Operation::Snapshot
+                | Operation::Compact
         );
         if is_local || link.is_checked.load(Ordering::Relaxed) {
             return send(operation).await;
