@@ -6,7 +6,7 @@ use std::fs;
 use rdd::operators::Order;
 use rdd::{
     BadRows, Condition, Context, Date, Decimal, Epoch, JobError, LocalTimestamp, Location,
-    ReadOptions, Row, Text, Time, Timestamp,
+    ReadOptions, Row, Time, Timestamp,
 };
 
 use crate::datasets::{assert_fails, numbered_files};
@@ -206,9 +206,12 @@ fn a_condition_on_a_column_gives_what_filter_gives() {
         ids::<Decimal>(floats.path(), Condition::ge("value", 19.99)),
         [1]
     );
-    let texts = saved(["9", "10"].map(Text::from));
+    let texts = saved(["9", "10"].map(rdd::Text::from));
     assert_eq!(ids::<u8>(texts.path(), Condition::gt("value", "9")), [1]);
-    assert_eq!(ids::<Text>(texts.path(), Condition::lt("value", "9")), [1]);
+    assert_eq!(
+        ids::<rdd::Text>(texts.path(), Condition::lt("value", "9")),
+        [1]
+    );
     assert_eq!(
         ids::<rdd::Label>(texts.path(), Condition::ne("value", "10")),
         [0]
