@@ -38,8 +38,8 @@ pub(crate) struct SplitDevice<R> {
     pub(crate) counters: DeviceCounters,
 }
 
-/// A 16-bit index, stored in 32 bits. The compiler widens loads of 16 bits, and a load that is wider
-/// than the preceding store stalls.
+/// A 16-bit index, stored in 32 bits. The compiler widens loads of 16 bits, and a load that is
+/// wider than the preceding store stalls.
 #[derive(Clone, Copy, Debug, Default)]
 struct RingIndex(u32);
 

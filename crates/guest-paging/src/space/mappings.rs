@@ -137,8 +137,8 @@ impl<'s, M: PhysicalMemory, A: Copy + From<u64> + Into<u64>> Mappings<'s, M, A> 
         self
     }
 
-    /// Returns the next page of the current level 1 table if it differs from the latest page only in
-    /// its address. That holds for nearly all pages, and needs no decoding of the format.
+    /// Returns the next page of the current level 1 table if it differs from the latest page only
+    /// in its address. That holds for nearly all pages, and needs no decoding of the format.
     #[inline(always)]
     fn next_similar_page(&mut self) -> Option<Mapping<A>> {
         let cursor = &mut self.path[0];

@@ -173,8 +173,8 @@ impl Context {
     /// the keys differently.
     ///
     /// A checkpoint stores the schema of its rows, so their type may be renamed or moved. If its
-    /// fields have changed, the rows are [migrated](Row#checkpoints), or the job fails with an error
-    /// that names the field.
+    /// fields have changed, the rows are [migrated](Row#checkpoints), or the job fails with an
+    /// error that names the field.
     ///
     /// # Errors
     ///

@@ -37,8 +37,8 @@ impl Context {
     /// Reads JSON Lines files as a dataset. A file may also be one array of rows.
     ///
     /// Blank lines are skipped, and partition directories such as `day=1` supply additional fields.
-    /// If a line cannot be converted to `T`, the action fails and reports the file and line. So it does
-    /// if no row of a file has the key of a field, but one has a key that no field reads.
+    /// If a line cannot be converted to `T`, the action fails and reports the file and line. So it
+    /// does if no row of a file has the key of a field, but one has a key that no field reads.
     ///
     /// # Errors
     ///

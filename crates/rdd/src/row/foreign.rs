@@ -18,9 +18,9 @@ use crate::row::{Row, allocation_bytes};
 
 /// Makes another crate's serde type a [`Row`]. It dereferences to the value.
 ///
-/// The value passes through serde when it is wrapped, and cannot be changed afterwards. So whatever
-/// serde drops, such as a field with `#[serde(skip)]`, is dropped at once and in every run. This
-/// takes microseconds for each value, so derive `Row` for types of your own.
+/// The value passes through serde when it is wrapped, and cannot be changed afterwards. So anything
+/// that serde drops, such as a field with `#[serde(skip)]`, is dropped at once and in every run.
+/// This takes microseconds for each value, so derive `Row` for types of your own.
 ///
 /// In JSON it is any value, and in CSV and Parquet it is text that contains JSON.
 ///
