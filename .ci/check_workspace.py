@@ -75,6 +75,8 @@ TESTED_BY_SHARDS = {
     "crates/rdd/tests/sources.rs",
     "examples/fraud/tests/kafka.rs",
     "a_character_is_compared_with_its_saved_code",
+    "a_condition_on_a_column_gives_what_filter_gives",
+    "a_damaged_file_is_not_retried",
     "append_with_more_or_fewer_columns_is_refused",
     "compressed_pages_round_trip",
     "decimals_keep_all_digits",
@@ -88,6 +90,7 @@ TESTED_BY_SHARDS = {
     "offsets_with_seconds_are_kept_or_refused",
     "survive_processes",
     "survive_spills_without_a_schema",
+    "texts_outlive_their_column",
 }
 
 

@@ -226,9 +226,9 @@ step_kafka() {
 
 # Also the other optional storage formats and backends.
 step_parquet() {
-  local test=(cargo test --profile system -p rdd -p blocking-store -F "object-store,parquet,time-zones,xz")
-  "${test[@]}" -- compressed sources object datasets parquet settings blocking memory::exact_values rows:: \
-    iso_dates
+  local test=(cargo test --profile system -p rdd -p blocking-store -F "object-store,parquet,time-zones,xz,zstd")
+  "${test[@]}" -- compressed sources object datasets parquet settings blocking rows::
+  cargo test --profile system -p rdd-types -F arrow
   # Files of these old releases must stay readable. Two of them have no build for Python 3.15.
   install_with_debian_python "$tools/old-peers" duckdb==1.1.3 polars==1.17.1 pyarrow==18.1.0
   PATH=$tools/old-peers/bin:$PATH "${test[@]}" -- --ignored long_tables_of_peers
