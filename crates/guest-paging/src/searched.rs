@@ -124,7 +124,8 @@ pub(crate) fn compare_exchange_u32<B: BitmapSlice>(
     new: u32,
 ) -> Exchange<u32, Unbacked> {
     let entry: &AtomicU32 = slice.get_atomic_ref(offset).map_err(|_| Unbacked)?;
-    let (current, new) = (current.to_le(), new.to_le());
+    let current = current.to_le();
+    let new = new.to_le();
     let exchanged = entry.compare_exchange(current, new, Ordering::AcqRel, Ordering::Relaxed);
     if exchanged.is_ok() {
         slice.bitmap().mark_dirty(offset, size_of::<u32>());
@@ -140,7 +141,8 @@ pub(crate) fn compare_exchange_u64<B: BitmapSlice>(
     new: u64,
 ) -> Exchange<u64, Unbacked> {
     let entry: &AtomicU64 = slice.get_atomic_ref(offset).map_err(|_| Unbacked)?;
-    let (current, new) = (current.to_le(), new.to_le());
+    let current = current.to_le();
+    let new = new.to_le();
     let exchanged = entry.compare_exchange(current, new, Ordering::AcqRel, Ordering::Relaxed);
     if exchanged.is_ok() {
         slice.bitmap().mark_dirty(offset, size_of::<u64>());

@@ -35,7 +35,9 @@ const WARM_UP: Duration = Duration::from_secs(1);
 const TURN: Duration = Duration::from_millis(250);
 
 fn main() -> Result<()> {
-    let (mut seconds, mut client_counts, mut dir) = (60, vec![1, 256], PathBuf::from("."));
+    let mut seconds = 60;
+    let mut client_counts = vec![1, 256];
+    let mut dir = PathBuf::from(".");
     let mut names = [&[OURS][..], &PEERS].concat();
     let mut groups = None;
     let mut parser = lexopt::Parser::from_env();
@@ -228,7 +230,8 @@ struct Process {
 
 impl Process {
     fn spawn(name: &str, id: u64, dir: &Path, addresses: &[String], groups: u64) -> Result<Self> {
-        let (mut command, id) = (Command::new(env::current_exe()?), id.to_string());
+        let mut command = Command::new(env::current_exe()?);
+        let id = id.to_string();
         command
             .args(["--serve", name, &id])
             .arg(dir.join(&id))

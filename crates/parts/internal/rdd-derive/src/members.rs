@@ -191,7 +191,7 @@ impl Members {
         }
     }
 
-    /// Like [`Self::read`], for a variant. One without data has nothing to read.
+    /// Like [`Self::read`], for a variant. A unit variant reads no member.
     pub(crate) fn read_payload(&self) -> TokenStream {
         let path = &self.path;
         match self.form {
